@@ -9,9 +9,8 @@ import secrets
 from dataclasses import replace
 
 from fluffle.aggregator.coordinator.coordinator import Coordinator
-from fluffle.aggregator.coordinator.roster import is_site
 from fluffle.aggregator.ledger.client_states import StateKey
-from fluffle.aggregator.ledger.disk import writing
+from fluffle.aggregator.ledger.disk import explain_write_errors
 from fluffle.aggregator.ledger.writer import Ledger
 from fluffle.base.durable_files import replace_file
 from fluffle.base.sizes import MIB
@@ -20,15 +19,16 @@ from fluffle.broker.topology import LEDGER_MAX_BYTES
 from fluffle.schemas import ClientUpdate, Tensors, UserError
 from fluffle.schemas.codec import MAX_BODY_BYTES
 from fluffle.schemas.messages import ClientState, StateRequest, state_name
-from fluffle.schemas.tensors import copied
+from fluffle.schemas.tensors import copy_tensors
 from fluffle.schemas.weights.client_states import (
     STATE_TENSOR,
     STATES,
     SUFFIX,
     TOKEN_FILE,
     StateOffer,
-    state_of_file,
+    pack_state_file,
 )
+from fluffle.schemas.wire.field_types import is_site
 from fluffle.schemas.wire.headers import CHECKS_STATE
 
 _log = logging.getLogger(__name__)
@@ -88,7 +88,7 @@ class StateService:
         # A copy of the run folder must not pass for the folder, so each leader has its own token.
         token = secrets.token_hex(8)
         folder = self._ledger.folder / STATES
-        with writing(folder):
+        with explain_write_errors(folder):
             folder.mkdir(exist_ok=True)
             replace_file(folder / TOKEN_FILE, token, durable=False)
         return StateOffer(token, MAX_BODY_BYTES - MIB)
@@ -106,7 +106,7 @@ class StateService:
         if state:
             # A view would keep the whole message for as long as the update waits in the buffer.
             if state[STATE_TENSOR].nbytes > delivery.envelope.size // 2:
-                tensors = copied(tensors)
+                tensors = copy_tensors(tensors)
             update = update.model_copy(update={"tensors": tensors})
             delivery = replace(delivery, envelope=delivery.envelope.with_message(update))
         if CHECKS_STATE not in delivery.envelope.headers and self._may_be_lost(update):
@@ -199,7 +199,7 @@ class StateService:
             if (state := self._ledger.read_state(key)) is not None:
                 return state
             for path in folder.glob(f"{name}-*{SUFFIX}"):
-                return state_of_file(path.read_bytes())
+                return pack_state_file(path.read_bytes())
         except FileNotFoundError:  # its worker has just deleted it, because it is outdated
             pass
         except (UserError, OSError) as error:

@@ -8,8 +8,8 @@ from collections.abc import Mapping
 from fluffle.aggregator.observers.presence import Presence
 from fluffle.schemas import ClientUpdate, Event, Message
 from fluffle.schemas.wire.headers import CHECKS_TASK
-from fluffle.schemas.wire.stall_header import Stillness
-from fluffle.schemas.wire.transfer_progress import Progress
+from fluffle.schemas.wire.stall_header import StallReport
+from fluffle.schemas.wire.transfer_progress import TransferProgress
 
 _log = logging.getLogger(__name__)
 
@@ -20,9 +20,9 @@ def join_by_update(presence: Presence, site: str, message: Message) -> None:
         presence.hear(Event(run=message.run, kind="joined", worker=site))
 
 
-def stillness_of_transfer(headers: Mapping[str, int | str]) -> Stillness | None:
-    """A report of 0.5.0 has no ``Stillness``. Its only sign of progress is a transfer."""
-    return Stillness(0) if Progress.of(headers) else None
+def stall_report_of_transfer(headers: Mapping[str, int | str]) -> StallReport | None:
+    """A report of 0.5.0 has no ``StallReport``. Its only sign of progress is a transfer."""
+    return StallReport(0) if TransferProgress.of(headers) else None
 
 
 def warn_if_unchecked(event: Event, headers: Mapping[str, int | str]) -> None:

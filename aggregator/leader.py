@@ -45,23 +45,22 @@ from fluffle.aggregator.coordinator.effects import (
     Unmask,
 )
 from fluffle.aggregator.coordinator.rejection_groups import OF_THEIR_TIME, REASONS
-from fluffle.aggregator.coordinator.roster import is_site
 from fluffle.aggregator.disk_space import space_for_updates
-from fluffle.aggregator.earlier import join_by_update, stillness_of_transfer, warn_if_unchecked
+from fluffle.aggregator.earlier import join_by_update, stall_report_of_transfer, warn_if_unchecked
 from fluffle.aggregator.ledger.experiment_record import MAX_DEVICE_NAME, record_device
 from fluffle.aggregator.ledger.facts.site_verdicts import newest_verdicts
 from fluffle.aggregator.ledger.facts.totals import Traffic
 from fluffle.aggregator.ledger.writer import Ledger
-from fluffle.aggregator.message_intake import Intake, Unusable
+from fluffle.aggregator.message_intake import Intake, UnusableMessage
 from fluffle.aggregator.observers.base import Observer
 from fluffle.aggregator.observers.live_status import StatusObserver
 from fluffle.aggregator.observers.presence import Presence
-from fluffle.aggregator.observers.progress_log import Progress
+from fluffle.aggregator.observers.progress_log import ProgressLog
 from fluffle.aggregator.observers.traces import TurnTraces
 from fluffle.aggregator.run_context import RunContext
-from fluffle.aggregator.sender_permissions import Senders
+from fluffle.aggregator.sender_permissions import SenderPermissions
 from fluffle.aggregator.task_headers import task_headers
-from fluffle.base.checkpoint_fields import saved
+from fluffle.base.checkpoint_fields import saved_fields
 from fluffle.base.errors import UserError, printable
 from fluffle.broker import AggregatorPort, Delivery, Envelope
 from fluffle.broker.transport import WHOLE
@@ -79,11 +78,12 @@ from fluffle.schemas import (
 )
 from fluffle.schemas.codec import MAX_TENSORS, one_line
 from fluffle.schemas.decoded_headers import lost_version_in
-from fluffle.schemas.earlier import began_earlier
+from fluffle.schemas.earlier import is_legacy_record
 from fluffle.schemas.messages import FromWorker, StateRequest
-from fluffle.schemas.metrics.site_metrics import is_mean, yardstick_of
+from fluffle.schemas.metrics.site_metrics import evaluation_set_name, is_mean
 from fluffle.schemas.tensors import spec
 from fluffle.schemas.wire import transfer_progress as transfer
+from fluffle.schemas.wire.field_types import is_site
 from fluffle.schemas.wire.headers import (
     BEST_FOLLOWS,
     MAX_STALENESS,
@@ -93,8 +93,12 @@ from fluffle.schemas.wire.headers import (
     TAKES_SITE_METRICS,
     TRAINED_ON,
 )
-from fluffle.schemas.wire.stall_header import Stillness
-from fluffle.schemas.wire.verdict_headers import answered_header, loss_text, verdict_headers
+from fluffle.schemas.wire.stall_header import StallReport
+from fluffle.schemas.wire.verdict_headers import (
+    answered_header,
+    lost_versions_text,
+    verdict_headers,
+)
 
 _log = logging.getLogger(__name__)
 
@@ -111,7 +115,7 @@ class Leader:
     epoch.
     """
 
-    SAVED = saved("coordinator", "_intake", "_ledger", "_answered")
+    SAVED = saved_fields("coordinator", "_intake", "_ledger", "_answered")
 
     def __init__(
         self,
@@ -129,7 +133,7 @@ class Leader:
         self.presence = Presence(run.now)
         table = coordinator.experiment.transfer
         chosen = table.whole_models if table else None
-        self._sends_whole_models = began_earlier(ledger.meta) if chosen is None else chosen
+        self._sends_whole_models = is_legacy_record(ledger.meta) if chosen is None else chosen
         #: The sites that have left the run, and have not trained since.
         self._withdrawn = ledger.withdrawn()
         self._experiment = coordinator.experiment
@@ -141,7 +145,7 @@ class Leader:
         self._traces = TurnTraces(run.tracing, is_open) if run.tracing.on else None
         status = StatusObserver(coordinator, self.presence, port, run)
         self._observers: tuple[Observer, ...] = (
-            Progress(coordinator, run.now),
+            ProgressLog(coordinator, run.now),
             *([self._traces] if self._traces else []),
             status.troubles,
             status.waits,
@@ -155,7 +159,7 @@ class Leader:
         #: The sites whose report of lost versions is in the log.
         self._said_loss: set[str] = set()
         other_sites = chain(*ledger.departures().values(), self._experiment.validators)
-        self._senders = Senders(self._experiment, other_sites, port.is_site)
+        self._senders = SenderPermissions(self._experiment, other_sites, port.is_site)
         self._intake = Intake(port, self._senders, resumes=ledger.durable)
         self._states = StateService(coordinator, ledger, port, run.shared_state)
         #: How many updates may wait for the ledger.
@@ -260,7 +264,7 @@ class Leader:
         if not self._said_lack and (lack := stopping.lacks(evaluation)):
             self._said_lack = True
             _log.warning("%s", lack)
-        yardstick = yardstick_of(evaluation.worker)
+        yardstick = evaluation_set_name(evaluation.worker)
         if yardstick == self._said_yardstick:
             return
         self._said_yardstick = yardstick
@@ -304,7 +308,7 @@ class Leader:
         self._fetched_bytes = 0
         try:
             message = self._intake.message_of(envelope, self._states.offer is not None)
-        except Unusable as error:
+        except UnusableMessage as error:
             if error.reason == "incomplete" and self._ledger.seen(envelope.message_id):
                 # The ledger already has this update. The aggregator acked the update's parts, but
                 # stopped before it acked the notice.
@@ -348,7 +352,7 @@ class Leader:
         effects = self.coordinator.on_update(message, seen_in, self._clock())
         self._timed("fold", started)
         if self._traces is not None:
-            self._traces.folded(message, envelope.headers, since_ns, effects)
+            self._traces.trace_handling(message, envelope.headers, since_ns, effects)
         self._execute(effects, delivery)
 
     def _on_event(self, envelope: Envelope) -> None:
@@ -362,7 +366,7 @@ class Leader:
             device = printable(str(envelope.headers.get(TRAINED_ON, "")), MAX_DEVICE_NAME)
             if device and device != self.presence.trained_on.get(event.worker):
                 record_device(self._ledger.folder, device)
-            self.presence.hear(event, device, transfer.Progress.of(envelope.headers))
+            self.presence.hear(event, device, transfer.TransferProgress.of(envelope.headers))
             self._execute(self._hear_of_work(event, envelope), None)
             self._hear_of_loss(event.worker, envelope)
             if self._task and event.worker in self._experiment.residents:
@@ -383,7 +387,7 @@ class Leader:
             return
         if lost > self._resumed_from and self._senders.may_speak_for(site, envelope.user_id):
             self._said_loss.add(site)
-            said = f"{site} reports that {loss_text(self._resumed_from, lost)}"
+            said = f"{site} reports that {lost_versions_text(self._resumed_from, lost)}"
             _log.warning(said, extra={"kind": "lost versions", "every_s": _SAID_EVERY_S})
 
     def _hear_of_work(self, event: Event, envelope: Envelope) -> list[Effect]:
@@ -395,8 +399,8 @@ class Leader:
         match event.kind:
             case "training":
                 headers = envelope.headers
-                stillness = Stillness.of(headers) or stillness_of_transfer(headers)
-                return coordinator.on_report(client, now, stillness)
+                stall_report = StallReport.of(headers) or stall_report_of_transfer(headers)
+                return coordinator.on_report(client, now, stall_report)
             case "joined":
                 return coordinator.on_joined(client, now)
             case "left":
@@ -439,32 +443,34 @@ class Leader:
             self.call_at = effect.time
             return
         if isinstance(effect, Hold):
-            self._hold(effect.update_id, _of(delivery))
+            self._hold(effect.update_id, _require_delivery(delivery))
             return
         ledger = self._ledger
         elapsed_s = self.coordinator.elapsed_s(self._clock())
         match effect:
             case Duplicate():
-                again = _of(delivery).delivery_count > 0
-                ledger.record_duplicate(None if again else self._traffic(_of(delivery)))
-                self._port.ack([_of(delivery)])
+                again = _require_delivery(delivery).delivery_count > 0
+                ledger.record_duplicate(
+                    None if again else self._traffic(_require_delivery(delivery))
+                )
+                self._port.ack([_require_delivery(delivery)])
             case Reject(_, reason, detail):
-                self._reject(_of(delivery), reason, detail)
+                self._reject(_require_delivery(delivery), reason, detail)
             case RecordFailure(failure, asked):
-                again = _of(delivery).delivery_count > 0
-                sender = _sender(_of(delivery))
+                again = _require_delivery(delivery).delivery_count > 0
+                sender = _sender(_require_delivery(delivery))
                 ledger.record_failure(failure, asked, again, sender)
-                self._port.ack([_of(delivery)])
+                self._port.ack([_require_delivery(delivery)])
                 said = f"client {failure.client} failed: {one_line(failure.reason)}"
                 _log.warning(said, extra={"kind": "failed"})
             case RecordEvaluation(evaluation, heard):
                 ledger.record_evaluation(evaluation, elapsed_s, heard)
                 self._say_what_decides(evaluation)
                 if not is_mean(evaluation.worker):
-                    self._port.ack([_of(delivery)])
+                    self._port.ack([_require_delivery(delivery)])
             case RecordSiteResult(site, evaluation):
                 ledger.record_site_result(site, evaluation)
-                self._port.ack([_of(delivery)])
+                self._port.ack([_require_delivery(delivery)])
             case RecordDropouts(assignments):
                 ledger.record_dropouts(assignments)
             case MakeVersion():
@@ -638,6 +644,6 @@ def _sender(delivery: Delivery) -> str:
     return delivery.envelope.user_id or ""
 
 
-def _of(delivery: Delivery | None) -> Delivery:
+def _require_delivery(delivery: Delivery | None) -> Delivery:
     assert delivery is not None, "this effect answers a delivery"
     return delivery

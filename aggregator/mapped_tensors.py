@@ -21,7 +21,7 @@ import numpy as np
 
 from fluffle.base.sizes import MIB, human_bytes
 from fluffle.schemas import Tensors
-from fluffle.schemas.codec import packed, unpack
+from fluffle.schemas.codec import iter_pack, unpack
 from fluffle.schemas.tensors import Array
 
 _log = logging.getLogger(__name__)
@@ -73,23 +73,23 @@ def is_large(tensors: Tensors) -> bool:
     return sum([array.nbytes for array in tensors.values()]) >= LARGE_BYTES
 
 
-def in_file(file: IO[bytes]) -> Tensors:
+def map_tensors(file: IO[bytes]) -> Tensors:
     """Returns the tensors of a file that ``codec.packed`` has made. The file may then be closed,
     but must never change. Raises: OSError.
     """
     return unpack(np.asarray(_Mapping(file)).data)[1] or {}
 
 
-def set_aside(tensors: Tensors, folder: Path | None) -> Tensors:
+def spill_to_disk(tensors: Tensors, folder: Path | None) -> Tensors:
     """Returns copies. Large ones are in a file without a name, which not even a crash leaves
     behind. folder: on whose disk the file is; None for copies in memory.
     """
     if folder is not None and is_large(tensors):
         try:
             with tempfile.TemporaryFile(dir=folder) as file:
-                file.writelines(packed({}, tensors))
+                file.writelines(iter_pack({}, tensors))
                 file.flush()
-                return in_file(file)
+                return map_tensors(file)
         except OSError as error:
             size = human_bytes(sum(array.nbytes for array in tensors.values()))
             _log.warning(
@@ -105,7 +105,7 @@ def is_mapped(array: Array) -> bool:
     return _mapping_of(array) is not None
 
 
-def have_read(arrays: Iterable[Array]) -> None:
+def release_pages(arrays: Iterable[Array]) -> None:
     """Note that these arrays, or slices of arrays, need no memory until they are read again."""
     for array in arrays:
         if (mapping := _mapping_of(array)) is not None:

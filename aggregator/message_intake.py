@@ -12,9 +12,8 @@ from __future__ import annotations
 import logging
 from typing import NamedTuple
 
-from fluffle.aggregator.coordinator.roster import is_site
-from fluffle.aggregator.sender_permissions import Senders
-from fluffle.base.checkpoint_fields import saved
+from fluffle.aggregator.sender_permissions import SenderPermissions
+from fluffle.base.checkpoint_fields import saved_fields
 from fluffle.base.memory import lack_of_memory, memory
 from fluffle.base.sizes import MIB, human_bytes
 from fluffle.broker import AggregatorPort, Delivery, Envelope
@@ -23,6 +22,7 @@ from fluffle.schemas.codec import MAX_BODY_BYTES
 from fluffle.schemas.messages import FromWorker
 from fluffle.schemas.weights.client_states import STATE_TENSOR
 from fluffle.schemas.weights.extras import HEAD_BYTES, MAX_MODELS
+from fluffle.schemas.wire.field_types import is_site
 
 _log = logging.getLogger(__name__)
 
@@ -57,7 +57,7 @@ class _Limits(NamedTuple):
 _ONE_BY_ONE = _Limits(1, 1)
 
 
-class Unusable(Exception):
+class UnusableMessage(Exception):
     """A message that the aggregator cannot use. ``reason`` is one of ``reasons.REASONS``."""
 
     def __init__(self, reason: str, detail: str = "") -> None:
@@ -71,9 +71,9 @@ class Intake:
     the broker delivers only one message at a time.
     """
 
-    SAVED = saved("unacked")
+    SAVED = saved_fields("unacked")
 
-    def __init__(self, port: AggregatorPort, senders: Senders, resumes: bool) -> None:
+    def __init__(self, port: AggregatorPort, senders: SenderPermissions, resumes: bool) -> None:
         """resumes: whether the run resumes from its ledger. A virtual run resumes from a
         checkpoint, and never saves its open buffer in the ledger.
         """
@@ -97,18 +97,20 @@ class Intake:
         takes_states: whether an update may also have a client's state, of any size.
         """
         if envelope.incomplete:
-            raise Unusable("incomplete")
+            raise UnusableMessage("incomplete")
         size = envelope.size - (_state_bytes(envelope) if takes_states else 0)
         if envelope.too_large or size > self._largest:
-            raise Unusable("too_large", "" if self._knows_model else _first_limit(self._largest))
+            raise UnusableMessage(
+                "too_large", "" if self._knows_model else _first_limit(self._largest)
+            )
         try:
             message = envelope.message()
         except DecodeError as error:
-            raise Unusable("undecodable", str(error)) from error
+            raise UnusableMessage("undecodable", str(error)) from error
         if not isinstance(message, FromWorker) or message.type != envelope.type:
-            raise Unusable("wrong_type")
+            raise UnusableMessage("wrong_type")
         if reason := self._senders.reason_against(message, envelope.user_id):
-            raise Unusable(reason)
+            raise UnusableMessage(reason)
         return message
 
     def hold(self, update_id: str, delivery: Delivery) -> None:

@@ -11,9 +11,9 @@ from dataclasses import KW_ONLY, dataclass, field
 from pathlib import Path
 
 from fluffle.broker.tracing import OFF, Tracing
-from fluffle.plugins.registry import usual_code
+from fluffle.plugins.registry import default_code_folder
 from fluffle.schemas import Experiment, Tensors
-from fluffle.schemas.metadata.provenance import DataDescription, Trial
+from fluffle.schemas.metadata.provenance import DataDescription, TaskFingerprint
 
 
 @dataclass(frozen=True)
@@ -27,13 +27,13 @@ class RunContext:
     folder: Path
     _: KW_ONLY
     #: The folder of the files that the experiment names.
-    code: Path = field(default_factory=usual_code)
+    code: Path = field(default_factory=default_code_folder)
     #: The place of the task's data, if the user has named one. The run folder records it.
     data: Path | None = None
     #: What the task's data are like. Empty if this process does not read them.
     description: DataDescription = field(default_factory=DataDescription)
     #: What the task does on a trial batch. None if this process has made no trial.
-    trial: Trial | None = None
+    trial: TaskFingerprint | None = None
     #: Whether the run uses TensorFlow's kernels of oneDNN, as in ``Stage``.
     onednn: bool | None = None
     #: The layers of the task's Keras model, as JSON. The run folder stores them.

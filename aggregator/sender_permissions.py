@@ -9,6 +9,7 @@ from fluffle.schemas import Evaluation, Experiment
 from fluffle.schemas.codec import one_line
 from fluffle.schemas.messages import FromWorker
 from fluffle.schemas.metrics.site_metrics import site_of
+from fluffle.schemas.wire.field_types import is_site
 
 _log = logging.getLogger(__name__)
 
@@ -16,7 +17,7 @@ _log = logging.getLogger(__name__)
 _ROLES = ("evaluator", "worker")
 
 
-class Senders:
+class SenderPermissions:
     """A site speaks only for itself, and nobody else speaks for a site. Trusted users send
     evaluations, the weights of version 0, and the updates of simulated clients.
     """
@@ -37,7 +38,7 @@ class Senders:
         if isinstance(message, Evaluation):
             site = site_of(message.worker)
         else:
-            site = None if message.client.isdecimal() else message.client
+            site = message.client if is_site(message.client) else None
         if self.may_speak_for(site, user):
             return None
         return "no_identity" if user is None else "forged"

@@ -12,27 +12,27 @@ from fluffle.aggregator.coordinator.client_selector import Arrival, Selector
 from fluffle.aggregator.coordinator.coordinator import Coordinator
 from fluffle.aggregator.disk_space import Disk, free_bytes, other_models
 from fluffle.aggregator.leader import Leader
-from fluffle.aggregator.ledger.corruption_checks import blamed
-from fluffle.aggregator.ledger.disk import writing
+from fluffle.aggregator.ledger.corruption_checks import diagnose_damage
+from fluffle.aggregator.ledger.disk import explain_write_errors
 from fluffle.aggregator.ledger.experiment_record import write_record
 from fluffle.aggregator.ledger.facts.epsilon import INITIAL_CAVEAT, noise_of, require_accounting
 from fluffle.aggregator.ledger.facts.totals import Traffic
 from fluffle.aggregator.ledger.provenance import stages_of, write_provenance
 from fluffle.aggregator.ledger.rollback import first_weights
-from fluffle.aggregator.ledger.rollback_versions import most_older
-from fluffle.aggregator.ledger.view import recorded
+from fluffle.aggregator.ledger.rollback_versions import max_older_versions
+from fluffle.aggregator.ledger.view import read_run_meta
 from fluffle.aggregator.ledger.writer import Ledger, StaleLeader
 from fluffle.aggregator.observers.base import Observer
 from fluffle.aggregator.observers.presence import Presence
 from fluffle.aggregator.replication.replica import Replica
 from fluffle.aggregator.run_context import RunContext
 from fluffle.aggregator.selections.registry import make_selection
-from fluffle.aggregator.strategies.base import asks_of
-from fluffle.aggregator.strategies.registry import make_strategy, protected, users_own
+from fluffle.aggregator.strategies.base import default_algorithm
+from fluffle.aggregator.strategies.registry import find_user_strategy, make_strategy, with_privacy
 from fluffle.broker import AggregatorPort, Closed, Envelope, LeadershipLost
 from fluffle.schemas import GlobalModel, MayPass, Plan, RunStamp, UserError
-from fluffle.schemas.earlier import began_earlier
-from fluffle.schemas.messages import order
+from fluffle.schemas.earlier import is_legacy_record
+from fluffle.schemas.messages import model_order
 from fluffle.schemas.tables.training import ENGINE_NAMES
 
 _log = logging.getLogger(__name__)
@@ -87,7 +87,7 @@ class AggregatorService:
         #: Whether another aggregator led when this aggregator started.
         self._waited = False
         #: The run's epoch and status when this aggregator started.
-        found = recorded(run.folder)
+        found = read_run_meta(run.folder)
         self._found = found.get("epoch"), found.get("status")
         self._leader: Leader | None = None
         #: If the run had ended before this aggregator could lead it: how the run ended.
@@ -175,14 +175,14 @@ class AggregatorService:
     def begin(self, restored: bool = False) -> None:
         """Start or resume the run. The connection to the broker must hold the leader's lock.
 
-        restored: the caller gives the leader its state, and then calls ``Leader.go_on``.
+        restored: the caller gives the leader its state, and then calls ``Leader.resume``.
         """
         durable = self._run.clock == "real"
         if self._replica is not None:
             self._replica.lead()
         self._ledger = Ledger(self.folder, durable, self._wait_for_ledger, self._replica)
         try:
-            with blamed(self.folder):
+            with diagnose_damage(self.folder):
                 self._start(restored)
         except BaseException:
             self.close()
@@ -274,10 +274,10 @@ class AggregatorService:
             return
         initial = first_weights(self._run) if ledger.latest_version() < 0 else None
         stages = stages_of(self.folder, ledger.meta)
-        with writing(self.folder):
+        with explain_write_errors(self.folder):
             write_provenance(self._run, stages, ledger.latest_version())
         self._leader = self._lead_run(newest)
-        with writing(self.folder):
+        with explain_write_errors(self.folder):
             write_record(self.folder, experiment, self._run.data)
         if not restored:
             self._leader.start(initial)
@@ -310,12 +310,12 @@ class AggregatorService:
         checkpoint = ledger.load()
         self._port.purge_assignments()
         strategy = make_strategy(
-            experiment, self._run.code, began_earlier(ledger.meta), self._disk()
+            experiment, self._run.code, is_legacy_record(ledger.meta), self._disk()
         )
-        if (own := users_own(strategy)) is not None:
+        if (own := find_user_strategy(strategy)) is not None:
             own.tell_use()
-        strategy = protected(strategy, experiment, *noise_of(ledger.meta))
-        if Plan.of(experiment, strategy.sends, asks_of(strategy)).keeps_state:
+        strategy = with_privacy(strategy, experiment, *noise_of(ledger.meta))
+        if Plan.of(experiment, strategy.sends, default_algorithm(strategy)).keeps_state:
             checkpoint.states = ledger.client_states()
         if experiment.samples_secretly:
             checkpoint.sampling_key = bytes.fromhex(ledger.meta["sampling_key"])
@@ -350,7 +350,7 @@ class AggregatorService:
         return Disk(
             self.folder,
             free_bytes(self.folder),
-            other_models(self.experiment, most_older(self.experiment)),
+            other_models(self.experiment, max_older_versions(self.experiment)),
             is_simulation=self._run.clock == "virtual",
             is_replicated=self._replica is not None,
         )
@@ -394,7 +394,7 @@ class AggregatorService:
         elif newest.headers.get("run_id") != run_id or model.plan.assessed_by is not None:
             self._ledger.lead(newer_than=int(newest.headers.get("run_started", 0)))
         else:
-            _, epoch, version, _ = order(newest.headers)
+            _, epoch, version, _ = model_order(newest.headers)
             if version > max(0, latest):  # version 0 is requested before it is made
                 raise UserError(
                     f"The broker has version {version} of run {run_id}, but the ledger in "

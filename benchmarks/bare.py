@@ -45,9 +45,9 @@ def main() -> None:
 
 def on_tensorflow(plan, threads: int) -> Loop:  # type: ignore[no-untyped-def]
     """Measure TensorFlow, with one trainer for each thread."""
-    from fluffle.worker.engines.tensorflow.trainer import Trainer
+    from fluffle.worker.engines.tensorflow.trainer import TensorFlowTrainer
 
-    trainers = [Trainer(plan) for _ in range(threads)]
+    trainers = [TensorFlowTrainer(plan) for _ in range(threads)]
     weights = trainers[0].initial()
     for array in weights.values():
         array.flags.writeable = False  # as in a run; otherwise, each training converts the model

@@ -19,7 +19,7 @@ from typing import TypeVar
 
 from fluffle.base.sizes import MIB, human_bytes
 from fluffle.broker.errors import Closed, LeadershipLost, MessageTooLarge, Recalled
-from fluffle.broker.memory_queues import Newest, Order, WorkQueue
+from fluffle.broker.memory_queues import NewestModelQueue, Order, WorkQueue
 from fluffle.broker.topology import DELIVERY_LIMIT, EVENTS_MAX_LENGTH, EVENTS_TTL_S
 from fluffle.broker.transport import ASK_AGAIN_S, Delivery, Envelope
 from fluffle.schemas import GlobalModel
@@ -52,7 +52,7 @@ class EmbeddedBroker:
         max_message_bytes: longer messages are refused.
         """
         self.changed = threading.Condition()
-        self.models = Newest()
+        self.models = NewestModelQueue()
         self.download_sizes = DownloadSizes()
         self.assignments = WorkQueue(clock, DELIVERY_LIMIT)
         self.updates = WorkQueue(clock, DELIVERY_LIMIT, self._delivery_limit)
@@ -276,7 +276,7 @@ class EmbeddedAggregatorPort:
                 self._broker.bury(delivery.envelope, reason)
                 self._broker.changed.notify_all()
 
-    def show(self, glimpse: bytes) -> None:
+    def show(self, snapshot: bytes) -> None:
         """Does nothing, because other processes cannot read this broker."""
 
     def depths(self) -> Mapping[str, tuple[int, int | None]]:
@@ -347,7 +347,7 @@ class EmbeddedWorkerPort:
 
     def __init__(self, broker: EmbeddedBroker, worker_id: str, slots: int) -> None:
         self.worker_id = worker_id
-        self.mailbox = Newest()
+        self.mailbox = NewestModelQueue()
         self.bytes_down = 0
         #: The last model that ``bytes_down`` has counted.
         self._counted: Order | None = None

@@ -13,14 +13,14 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from fluffle.broker.transport import Delivery, Envelope
-from fluffle.schemas.messages import order
+from fluffle.schemas.messages import model_order
 
 Order = tuple[int, int, int, int]
 #: The largest number that messages allow in the ``order`` of a model.
 _HIGHEST = 2**53
 
 
-class Newest:
+class NewestModelQueue:
     """Keeps the model with the highest ``order``. Messages without an ``order`` are ignored."""
 
     def __init__(self) -> None:
@@ -30,7 +30,7 @@ class Newest:
     def offer(self, envelope: Envelope) -> bool:
         """Add a model; returns whether it is newer than all earlier ones."""
         try:
-            offered = order(envelope.headers)
+            offered = model_order(envelope.headers)
         except (KeyError, TypeError, ValueError):
             return False
         if any(not 0 <= part <= _HIGHEST for part in offered):

@@ -56,7 +56,7 @@ class RecordedSpan(Span):
     ) -> RecordedSpan:
         above = trace.set_span_in_context(self._span, Context())
         begun = self._tracer.start_span(
-            name, above, attributes=_ours(attributes), start_time=since_ns
+            name, above, attributes=_prefix_attributes(attributes), start_time=since_ns
         )
         return RecordedSpan(self._tracer, begun)
 
@@ -76,7 +76,7 @@ class RecordedSpan(Span):
         return {TRACEPARENT: carrier[TRACEPARENT], SENT_US: time.time_ns() // 1000}
 
     def end(self, **attributes: str | int) -> None:
-        self._span.set_attributes(_ours(attributes))
+        self._span.set_attributes(_prefix_attributes(attributes))
         self._span.end()
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
@@ -95,7 +95,7 @@ class Recording(Tracing):
         self._tracer = tracer
 
     def start(self, name: str, **attributes: str | int) -> Span:
-        begun = self._tracer.start_span(name, Context(), attributes=_ours(attributes))
+        begun = self._tracer.start_span(name, Context(), attributes=_prefix_attributes(attributes))
         return RecordedSpan(self._tracer, begun)
 
     def sender_of(self, headers: Mapping[str, Any]) -> Span:
@@ -138,7 +138,7 @@ class _Ids(RandomIdGenerator):
 
 
 @contextmanager
-def recording(service: str, instance: str) -> Iterator[Tracing]:
+def export_spans(service: str, instance: str) -> Iterator[Tracing]:
     """Inside this context, spans go to the collector that is set in OpenTelemetry's variables."""
     logger = logging.getLogger("opentelemetry")
     trouble = _FirstTrouble()
@@ -181,5 +181,5 @@ def _resource(service: str, instance: str) -> Resource:
     return resource
 
 
-def _ours(attributes: Mapping[str, str | int]) -> dict[str, str | int]:
+def _prefix_attributes(attributes: Mapping[str, str | int]) -> dict[str, str | int]:
     return {f"fluffle.{name}": value for name, value in attributes.items()}

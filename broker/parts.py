@@ -195,7 +195,7 @@ def notice_of(whole: Envelope, more: Mapping[str, int | str]) -> Envelope:
     return dataclasses.replace(whole, content=bare, headers={**whole.headers, **more})
 
 
-def joined(notice: Envelope, body: Buffer | Message) -> Envelope:
+def reassemble_message(notice: Envelope, body: Buffer | Message) -> Envelope:
     """Returns the whole message: the notice's headers with the body from all parts."""
     headers = {k: v for k, v in notice.headers.items() if not k.startswith(NAME)}
     return dataclasses.replace(notice, content=body, headers=headers)
@@ -230,14 +230,14 @@ class InFile:
     def __init__(self, size: int, folder: Path) -> None:
         self._size = size
         self._folder = folder
-        with self._said():
+        with self._explain_os_errors():
             self._file = tempfile.TemporaryFile(dir=folder, buffering=0)  # noqa: SIM115
             self._file.truncate(size)
 
     def write(self, place: int, body: Buffer) -> None:
         """Write a part's bytes at this position in the body."""
         view = memoryview(body)
-        with self._said():
+        with self._explain_os_errors():
             while len(view):
                 written = os.pwrite(self._file.fileno(), view, place)
                 view = view[written:]
@@ -247,7 +247,7 @@ class InFile:
         """Returns the whole body, read-only. The system reads the body from the file as needed,
         and can free the body's memory.
         """
-        with self._said():
+        with self._explain_os_errors():
             return memoryview(mmap.mmap(self._file.fileno(), self._size, access=mmap.ACCESS_READ))
 
     def close(self) -> None:
@@ -255,7 +255,7 @@ class InFile:
         self._file.close()
 
     @contextmanager
-    def _said(self) -> Iterator[None]:
+    def _explain_os_errors(self) -> Iterator[None]:
         try:
             yield
         except OSError as error:

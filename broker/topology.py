@@ -346,7 +346,7 @@ class Topology:
         """The exchange, the queue and the key of all permanent bindings.
 
         The stream ``latest_model`` has two bindings: one for models that are sent to all mailboxes,
-        and one for a model that is sent only to the stream (``ModelStore.publish``).
+        and one for a model that is sent only to the stream (``ModelSender.publish``).
         """
         usual = [(queue.exchange, queue.name, queue.key) for queue in self.shared]
         return *usual, (self.assign, self.latest_model.name, STORE)

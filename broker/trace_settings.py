@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from urllib.parse import urlsplit
 
-from fluffle.base.command_lines import to_install
+from fluffle.base.command_lines import install_command
 from fluffle.base.errors import UserError, printable
 from fluffle.broker.tracing import OFF, Tracing
 
@@ -16,7 +16,7 @@ _PROTOCOLS = ("OTEL_EXPORTER_OTLP_TRACES_PROTOCOL", "OTEL_EXPORTER_OTLP_PROTOCOL
 _HTTP = "http/protobuf"
 
 
-def wanted(environment: Mapping[str, str]) -> bool:
+def is_tracing_enabled(environment: Mapping[str, str]) -> bool:
     """Returns whether OpenTelemetry's environment variables request traces."""
     disabled = environment.get("OTEL_SDK_DISABLED", "").strip().lower() == "true"
     none = environment.get("OTEL_TRACES_EXPORTER", "").strip() == "none"
@@ -55,19 +55,19 @@ def traced(
 
     Raises: UserError before the start if the spans cannot be sent.
     """
-    if not wanted(environment):
+    if not is_tracing_enabled(environment):
         yield OFF
         return
     check(environment)
     try:
-        from fluffle.broker.opentelemetry_spans import recording
+        from fluffle.broker.opentelemetry_spans import export_spans
     except ImportError as error:
         raise UserError(
             f"OTEL_EXPORTER_OTLP_ENDPOINT is set, but OpenTelemetry is not installed ({error}): "
-            f"{to_install('traces')}, or unset the variable"
+            f"{install_command('traces')}, or unset the variable"
         ) from error
 
-    with recording(f"fluffle-{role}", instance) as tracing:
+    with export_spans(f"fluffle-{role}", instance) as tracing:
         yield tracing
 
 

@@ -8,7 +8,7 @@ published again. Unacked deliveries come again with a new receipt, and acking an
 nothing. The order of messages is not guaranteed.
 
 The transport moves bytes. The transport reads only the headers of an envelope, and only to find the
-newest model (``fluffle.schemas.messages.order``).
+newest model (``fluffle.schemas.messages.model_order``).
 """
 
 from __future__ import annotations
@@ -22,10 +22,10 @@ from pathlib import Path
 from typing import Protocol
 
 from fluffle.schemas import DecodeError, GlobalModel, Message, decode, encode, encoded_size
-from fluffle.schemas.codec import MAX_BODY_BYTES, Buffer, encoded
-from fluffle.schemas.messages import ModelNotice, order
+from fluffle.schemas.codec import MAX_BODY_BYTES, Buffer, iter_encode
+from fluffle.schemas.messages import ModelNotice, model_order
 from fluffle.schemas.study.letters import Letter
-from fluffle.schemas.wire.transfer_progress import Progress
+from fluffle.schemas.wire.transfer_progress import TransferProgress
 
 #: The header of a notice with the size of its whole message (``fluffle.broker.parts``).
 PARTS_SIZE = "parts_size"
@@ -99,7 +99,11 @@ class Envelope:
 
     def pieces(self) -> Iterator[Buffer]:
         """Yields the encoded message in pieces, so that a long message is not in memory twice."""
-        return encoded(self.content) if isinstance(self.content, Message) else iter((self.content,))
+        return (
+            iter_encode(self.content)
+            if isinstance(self.content, Message)
+            else iter((self.content,))
+        )
 
     def sha256(self) -> str:
         """Returns the hash of the body, also if the body was too long to keep."""
@@ -120,10 +124,10 @@ class Envelope:
         """Returns the global model or its notice; None if the body does not match the headers."""
         try:
             model = self.message()
-            announced_order = order(self.headers)
+            announced_order = model_order(self.headers)
         except (DecodeError, KeyError, TypeError):
             return None
-        if not isinstance(model, GlobalModel) or announced_order != order(model.headers()):
+        if not isinstance(model, GlobalModel) or announced_order != model_order(model.headers()):
             return None
         if not isinstance(size := self.headers.get(PARTS_SIZE), int):
             return model
@@ -232,7 +236,7 @@ class AggregatorPort(Protocol):
         without the header.
         """
 
-    def show(self, glimpse: bytes) -> None:
+    def show(self, snapshot: bytes) -> None:
         """Publish the run's state for programs that show it. Returns at once; the message may be
         lost.
         """
@@ -304,7 +308,7 @@ class WorkerPort(Protocol):
     def want_exact_models(self) -> None:
         """For an evaluator, before its first download: ignore ``transfer.bits``."""
 
-    def progress(self) -> Progress | None:
+    def progress(self) -> TransferProgress | None:
         """Returns how far the present upload or download is; None if there is none, or if a
         download stands still.
         """
@@ -370,7 +374,7 @@ class WorkerPort(Protocol):
 
 
 class Letterbox(Protocol):
-    """A site's access to letters (``fluffle.schemas.study.letters``). Both methods return at once."""
+    """A site's access to letters (``schemas.study.letters``). Both methods return at once."""
 
     def receive(self) -> Envelope | None:
         """Returns the organiser's next letter; None if none waits. After a reconnect, all letters

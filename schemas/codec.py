@@ -33,8 +33,8 @@ from fluffle.schemas import format_versions
 from fluffle.schemas.errors import DecodeError, NewerSchema
 from fluffle.schemas.messages import TYPES, Message
 from fluffle.schemas.plan import Plan
-from fluffle.schemas.tables.columns import as_text
-from fluffle.schemas.tensors import DTYPES, NAME, Array, Tensors, dtype_name, raw
+from fluffle.schemas.tables.columns import columns_to_json
+from fluffle.schemas.tensors import DTYPES, NAME, Array, Tensors, dtype_name, raw_bytes
 from fluffle.schemas.wire.headers import EVALUATION_FIELDS
 from fluffle.schemas.wire.update_facts import OPTIONAL
 
@@ -79,20 +79,20 @@ _DATA = _PACKERS.here.pack("data")
 
 def encode(message: Message) -> bytes:
     """Returns the bytes of a message."""
-    return b"".join(encoded(message))
+    return b"".join(iter_encode(message))
 
 
-def encoded(message: Message) -> Iterator[Buffer]:
+def iter_encode(message: Message) -> Iterator[Buffer]:
     """Yields the encoded message in pieces. Tensors are not copied: their pieces are views."""
     head, tensors = _parts_of(message)
-    return iter((_packed(head),)) if tensors is None else packed(head, tensors, MAX_TENSORS)
+    return iter((_pack_value(head),)) if tensors is None else iter_pack(head, tensors, MAX_TENSORS)
 
 
 def encoded_size(message: Message) -> int:
     """Computes the length of ``encode(message)`` without reading the tensors."""
     head, tensors = _parts_of(message)
     if tensors is None:
-        return len(_packed(head))
+        return len(_pack_value(head))
     return len(_packed_head(head, tensors, MAX_TENSORS)) + 5 + _data_bytes(tensors)
 
 
@@ -108,7 +108,7 @@ def plan_fields(plan: Plan) -> dict[str, Any]:
     """Returns a plan as it is sent."""
     fields = plan.model_dump(mode="python", exclude_none=True)
     if plan.task.columns:
-        fields["task"]["columns"] = as_text(plan.task.columns)
+        fields["task"]["columns"] = columns_to_json(plan.task.columns)
     return fields
 
 
@@ -152,10 +152,10 @@ def pack(head: Mapping[str, Any], tensors: Tensors) -> bytes:
 
     Raises: ValueError for a tensor that ``unpack`` would reject.
     """
-    return b"".join(packed(head, tensors))
+    return b"".join(iter_pack(head, tensors))
 
 
-def packed(
+def iter_pack(
     head: Mapping[str, Any], tensors: Tensors, most: int = MAX_STORED_TENSORS
 ) -> Iterator[Buffer]:
     """Yields the bytes that ``pack`` would return, in pieces. The tensors are not copied.
@@ -169,7 +169,7 @@ def packed(
     for array in tensors.values():
         gap = -end % 8
         yield bytes(gap)
-        yield raw(array)
+        yield raw_bytes(array)
         end += gap + array.nbytes
 
 
@@ -187,16 +187,16 @@ def _packed_head(head: Mapping[str, Any], tensors: Tensors, most: int) -> bytes:
     """Returns the start of the packed map: all that comes before the size and bytes of ``data``."""
     if len(tensors) > most:
         raise ValueError(f"there are {len(tensors)} tensors, but at most {most} are allowed")
-    fields = _packed(head)[_map_header(len(head)) :]
+    fields = _pack_value(head)[_map_header(len(head)) :]
     table = _packed_table(tuple([(key, dtype_name(a), a.shape) for key, a in tensors.items()]))
     size = _map_header(len(head) + 3) + len(fields) + len(table)
     # What follows is bin8 (2 bytes), the padding, the key "data" (5) and its bin32 header (5).
     pad = -(size + 12) % _ALIGN
     start = _PACKERS.here.pack_map_header(len(head) + 3)
-    return b"".join((start, fields, table, _packed(bytes(pad)), _DATA))
+    return b"".join((start, fields, table, _pack_value(bytes(pad)), _DATA))
 
 
-def _packed(value: object) -> bytes:
+def _pack_value(value: object) -> bytes:
     packed: bytes = _PACKERS.here.pack(value)
     return packed
 
@@ -213,7 +213,7 @@ def _packed_table(table: tuple[tuple[str, str, tuple[int, ...]], ...]) -> bytes:
     """
     for name, dtype, shape in table:
         _entry(name, dtype, list(shape))
-    return _packed("tensors") + _packed(table) + _packed("pad")
+    return _pack_value("tensors") + _pack_value(table) + _pack_value("pad")
 
 
 def unpack(body: Buffer, most: int = MAX_STORED_TENSORS) -> tuple[dict[str, Any], Tensors | None]:

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from typing import Self
 
 import fluffle.schemas.wire.headers as names
-from fluffle.schemas.messages import ModelOrder, order
+from fluffle.schemas.messages import ModelOrder, model_order
 from fluffle.schemas.wire.verdict_headers import ANSWERED, verdicts_in
 
 
@@ -37,7 +37,7 @@ class ModelHeaders:
         run_id = named if isinstance(named, str) else ""
         return cls(
             run_id=run_id,
-            order=order(headers),
+            order=model_order(headers),
             max_staleness=_number(headers.get(names.MAX_STALENESS)),
             takes_site_metrics=names.TAKES_SITE_METRICS in headers,
             resumed_from=_number(headers.get(names.RESUMED_FROM)),

@@ -18,14 +18,14 @@ _OF_FIRST = "mixing"
 BEGUN = {"defaults_of": "0.3.0"}
 
 
-def began_earlier(record: Mapping[str, Any]) -> bool:
+def is_legacy_record(record: Mapping[str, Any]) -> bool:
     """Returns whether a release before 0.3.0 began a run or a sweep. record: the facts in the run's
     ledger, or the sweep's plan.
     """
     return not BEGUN.keys() <= record.keys()
 
 
-def of_earlier(document: Mapping[str, Any]) -> Mapping[str, Any]:
+def upgrade_tables(document: Mapping[str, Any]) -> Mapping[str, Any]:
     """Returns the tables of a stored experiment. If a default has changed since the experiment was
     stored, the key gets the earlier default.
     """

@@ -16,7 +16,7 @@ from pydantic import (
 from pydantic.functional_validators import ModelWrapValidatorHandler
 
 from fluffle.schemas.consistency import check_consistent
-from fluffle.schemas.earlier import of_earlier
+from fluffle.schemas.earlier import upgrade_tables
 from fluffle.schemas.settings import (
     BY_RESULTS,
     AdmissionTable,
@@ -95,7 +95,7 @@ class Experiment(Settings):
         if not isinstance(document, Mapping):
             return document
         if info.context == STORED:
-            return of_earlier(document)
+            return upgrade_tables(document)
         names = ("experiment", "task", "evaluation")
         stop, task, evaluation = (document.get(name, {}) for name in names)
         if not all(isinstance(table, Mapping) for table in (stop, task, evaluation)):

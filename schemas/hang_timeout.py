@@ -21,6 +21,8 @@ _TRAININGS = 5
 #: a counted step. In later trainings, it is the time within which the next report must come.
 FIRST_WAIT_S = 6 * 3600.0
 FIRST_WAIT_WITH_STEPS_S = 600.0
+#: No wait for a client is longer. Steps can be counted for ever, and a site may claim progress.
+LONGEST_S = 7 * 24 * 3600.0
 #: After so long a pause within a loop, its steps no longer shorten the first wait.
 SLOW_STEP_S = 180.0
 #: The shortest timeout before a warning: in the first training, and later at a site or a worker.

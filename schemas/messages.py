@@ -16,7 +16,7 @@ from pydantic import Field, FiniteFloat, SkipValidation, ValidationError
 from fluffle.schemas.errors import DecodeError
 from fluffle.schemas.plan import Plan
 from fluffle.schemas.secure_masks import SEAL_BYTES, SIGNED_SEAL_BYTES, Member, set_digest
-from fluffle.schemas.submodel import MAX_CHARACTERS, Submodel, unpacked
+from fluffle.schemas.submodel import MAX_CHARACTERS, Submodel, decode_submodel
 from fluffle.schemas.tensors import Tensors
 from fluffle.schemas.wire.auc_bins import AucBins
 from fluffle.schemas.wire.field_types import (
@@ -32,7 +32,7 @@ from fluffle.schemas.wire.field_types import (
 )
 from fluffle.schemas.wire.headers import EVALUATION_FIELDS, FACTS
 from fluffle.schemas.wire.task_headers import RunTask
-from fluffle.schemas.wire.update_facts import Origin, UpdateFacts, from_json, to_json
+from fluffle.schemas.wire.update_facts import UpdateFacts, UpdateOrigin, from_json, to_json
 
 #: The name of a client's state after a training. The name is empty before the client's first
 #: training.
@@ -203,10 +203,10 @@ class Assignment(Message):
     @property
     def submodel(self) -> Submodel | None:
         """For each tensor of the turn's submodel, its index in the model's tensor."""
-        return None if self.packed_submodel is None else unpacked(self.packed_submodel)
+        return None if self.packed_submodel is None else decode_submodel(self.packed_submodel)
 
 
-class _FromClient(Origin, Message):
+class _FromClient(UpdateOrigin, Message):
     """An answer to an assignment."""
 
     @property
@@ -246,7 +246,7 @@ class ClientUpdate(UpdateFacts, _WithKind):
     @property
     def submodel(self) -> Submodel | None:
         """The turn's submodel, if any: ``tensors[name]`` is for ``model[name][submodel[name]]``."""
-        return None if self.packed_submodel is None else unpacked(self.packed_submodel)
+        return None if self.packed_submodel is None else decode_submodel(self.packed_submodel)
 
     def headers(self) -> dict[str, int | str]:
         """See ``Message``. One header has the update's optional facts."""
@@ -469,7 +469,7 @@ def state_name(after: str, turn: int, base_version: int) -> str:
     return hashlib.sha256(f"{after}:{turn}:{base_version}".encode()).hexdigest()[:16]
 
 
-def resident_update_id(run_id: str, client: str, base_version: int, attempt: int) -> str:
+def site_update_id(run_id: str, client: str, base_version: int, attempt: int) -> str:
     """Returns the id of a site's update. A site trains once for each version and attempt."""
     return f"{run_id}:{client}:v{base_version}.{attempt}"
 
@@ -511,7 +511,7 @@ class ModelOrder(NamedTuple):
     attempt: int
 
 
-def order(headers: Mapping[str, Any]) -> ModelOrder:
+def model_order(headers: Mapping[str, Any]) -> ModelOrder:
     """Returns a model's order, from its AMQP headers.
 
     Raises: KeyError, TypeError if the headers are not from Fluffle.

@@ -9,7 +9,7 @@ from pydantic import Field, PrivateAttr
 
 from fluffle.schemas.experiment import EvaluationTable, Experiment
 from fluffle.schemas.table_base import PlanTable, Range
-from fluffle.schemas.tables.algorithms import Asks, asked_of_clients, state_of
+from fluffle.schemas.tables.algorithms import Asks, clients_keep_state, implied_algorithm
 from fluffle.schemas.tables.devices import DevicesTable
 from fluffle.schemas.tables.secure_aggregation import SecurePlan, run_scale
 from fluffle.schemas.tables.task_and_partition import PartitionTable, TaskTable
@@ -103,7 +103,7 @@ class Plan(PlanTable):
     @property
     def keeps_state(self) -> bool:
         """Whether clients keep a state from one training to the next."""
-        own = state_of(None, self.training.algorithm, self.training.keep_state)
+        own = clients_keep_state(None, self.training.algorithm, self.training.keep_state)
         personal = self.weights is not None and self.weights.keep is not None
         return own or personal or self.keeps_with_server or self.training.optimizer_state == "keep"
 
@@ -112,7 +112,7 @@ class Plan(PlanTable):
         """Whether the aggregator decides from which state a client continues. This is necessary if
         clients' states must match the updates that were counted.
         """
-        return state_of(self.asks, None, None) or remembers(self.update or ())
+        return clients_keep_state(self.asks, None, None) or remembers(self.update or ())
 
     @property
     def why_states_stay(self) -> str:
@@ -157,7 +157,7 @@ class Plan(PlanTable):
             devices=experiment.devices,
             residents=" ".join(experiment.residents) or None,
             identity="broker" if experiment.identity == "broker" else None,
-            asks=asked_of_clients(asks, experiment.training),
+            asks=implied_algorithm(asks, experiment.training),
             extras=extras or None,
             update=experiment.update_steps or None,
             bits=experiment.bits,

@@ -18,7 +18,8 @@ the masks with the same weights. The aggregator subtracts the helper's sum from 
 
 The result is exact if the right side is within ±2^31 (``scale_of`` in
 ``tables/secure_aggregation.py``). The helper also adds a small random number to each value, the
-``blur``. Without the ``blur``, the last digits of a sum could reveal a single update.
+``mask_sum_noise``. Without this noise, the last digits of a sum could reveal a single
+update.
 
 If a client has a signing key, the seal also contains an Ed25519 signature (RFC 8032) of the
 helper's key, the seed and ``info``. With the client's public key, the helper can then verify who
@@ -40,7 +41,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from fluffle.base.errors import UserError, needs
+from fluffle.base.errors import UserError, requires_extra
 from fluffle.schemas.errors import DecodeError
 from fluffle.schemas.tensors import Spec, Tensors, is_float
 
@@ -106,7 +107,8 @@ def mask(words: Words, key: str, about: bytes, signing_key: bytes | None = None)
     """Hide the values of an update behind a random mask, in place. Returns the hidden values, and
     the seed of the mask, which only the helper can decrypt.
 
-    words: the result of ``fixed``. key: the helper's public key. about: the result of ``info``.
+    words: the result of ``to_fixed_point``. key: the helper's public key. about: the result of
+    ``info``.
     signing_key: the client's private key, if the client signs.
     """
     seed = os.urandom(SEED_BYTES)
@@ -115,7 +117,7 @@ def mask(words: Words, key: str, about: bytes, signing_key: bytes | None = None)
     return {WORDS: words, SEAL: np.frombuffer(seal(seed + signature, key, about), np.uint8)}
 
 
-def check_room(tensors: Tensors, most: float) -> None:
+def check_value_range(tensors: Tensors, most: float) -> None:
     """Raises: UserError if a value is too large for sums, or not finite."""
     for name in masked_names(tensors):
         if not float(np.abs(tensors[name]).max(initial=0.0)) <= most:  # NaN, too
@@ -126,9 +128,12 @@ def check_room(tensors: Tensors, most: float) -> None:
             )
 
 
-def fixed(tensors: Tensors, scale: float, most: float) -> Words:
-    """Returns all values as one vector, round(scale x) mod 2^32. Raises: as ``check_room``."""
-    check_room(tensors, most)
+def to_fixed_point(tensors: Tensors, scale: float, most: float) -> Words:
+    """Returns all values as one vector, round(scale x) mod 2^32.
+
+    Raises: as ``check_value_range``.
+    """
+    check_value_range(tensors, most)
     parts = [np.zeros(0, np.uint32)]
     for name in masked_names(tensors):
         values = np.asarray(tensors[name], np.float64).reshape(-1)
@@ -136,8 +141,12 @@ def fixed(tensors: Tensors, scale: float, most: float) -> Words:
     return np.concatenate(parts)
 
 
-def real(words: Words, like: Mapping[str, Any], scale: float) -> dict[str, NDArray[np.float64]]:
-    """Convert whole numbers back into tensors: the reverse of ``fixed``, except for rounding."""
+def from_fixed_point(
+    words: Words, like: Mapping[str, Any], scale: float
+) -> dict[str, NDArray[np.float64]]:
+    """Convert whole numbers back into tensors: the reverse of ``to_fixed_point``, except for
+    rounding.
+    """
     values = words.view(np.int32) / scale
     found = {}
     at = 0
@@ -184,7 +193,7 @@ def mask_sum(
     """
     seeds = []
     for member in members:
-        about = info(sealed, member.update_id, member.client)
+        about = seal_context(sealed, member.update_id, member.client)
         try:
             opened = unseal(member.seal, private, about)
             if signers is not None:
@@ -198,7 +207,7 @@ def mask_sum(
     return total
 
 
-def blur(size: int, key: bytes, about: str, max_weight: int) -> Words:
+def mask_sum_noise(size: int, key: bytes, about: str, max_weight: int) -> Words:
     """Returns the small random numbers that the helper adds to the sum of the masks.
 
     key: a secret of the helper. about: identifies the updates in the sum.
@@ -216,7 +225,7 @@ def blur(size: int, key: bytes, about: str, max_weight: int) -> Words:
     return words
 
 
-def info(sealed: Sealed, update_id: str, client: str) -> bytes:
+def seal_context(sealed: Sealed, update_id: str, client: str) -> bytes:
     """Returns the facts for which a seal is valid, as text. No fact contains a line break."""
     parts = ("fluffle secure aggregation 1", *map(str, sealed), update_id, client)
     return "\n".join(parts).encode()
@@ -252,7 +261,7 @@ def signer_key(signing_key: bytes) -> str:
 
 def sign(seed: bytes, signing_key: bytes, key: str, info: bytes) -> bytes:
     """Returns the client's signature of the seed, the helper's key and ``info`` together."""
-    return bytes(_signer(signing_key).sign(_signed(seed, key, info)))
+    return bytes(_signer(signing_key).sign(_signed_payload(seed, key, info)))
 
 
 def check_signature(opened: bytes, signer: str | None, key: str, info: bytes) -> None:
@@ -266,12 +275,12 @@ def check_signature(opened: bytes, signer: str | None, key: str, info: bytes) ->
     ed25519 = _crypto("primitives.asymmetric.ed25519")
     public = ed25519.Ed25519PublicKey.from_public_bytes(bytes.fromhex(signer))
     try:
-        public.verify(signature, _signed(seed, key, info))
+        public.verify(signature, _signed_payload(seed, key, info))
     except Exception:  # InvalidSignature; the library is imported late
         raise DecodeError("the update was signed with the key of another client") from None
 
 
-def _signed(seed: bytes, key: str, info: bytes) -> bytes:
+def _signed_payload(seed: bytes, key: str, info: bytes) -> bytes:
     return b"fluffle secure aggregation signature 1\n" + bytes.fromhex(key) + seed + info
 
 
@@ -299,5 +308,5 @@ def _private(private: bytes) -> Any:
 
 def _crypto(module: str) -> Any:
     """Returns a module of cryptography, which only secure aggregation needs."""
-    with needs("secure", "secure_aggregation needs the library cryptography, with HPKE"):
+    with requires_extra("secure", "secure_aggregation needs the library cryptography, with HPKE"):
         return import_module(f"cryptography.hazmat.{module}")

@@ -33,7 +33,7 @@ _MAX_JSON_BYTES = 4 * MIB
 _JSON = TypeAdapter(dict[str, list[list[tuple[NonNegativeInt, NonNegativeInt]]]])
 
 
-def packed(given: object, model: Tensors, said: str) -> str:
+def encode_submodel(given: object, model: Tensors, said: str) -> str:
     """Returns the text of a submodel in the form of ``Order.submodel``.
 
     said: the beginning of an error, such as "for_client returned".
@@ -93,7 +93,7 @@ def _read(text: str) -> dict[str, list[_Runs]]:
     return _JSON.validate_json(data)
 
 
-def fits(text: str, model: Tensors) -> bool:
+def is_valid_submodel(text: str, model: Tensors) -> bool:
     """Returns whether a received text names a submodel of this model."""
     try:
         tensors = _read(text)
@@ -113,8 +113,8 @@ def _are_within(runs: _Runs, length: int) -> bool:
     return ends == sorted(ends)
 
 
-def unpacked(text: str) -> Submodel:
-    """Returns the submodel that a text of ``packed`` names."""
+def decode_submodel(text: str) -> Submodel:
+    """Returns the submodel that a text of ``encode_submodel`` names."""
     return {name: _index_of(axes) for name, axes in _read(text).items()}
 
 
@@ -125,12 +125,12 @@ def _index_of(axes: list[_Runs]) -> tuple[Any, ...]:
     return np.ix_(*([i for run in runs for i in range(*run)] for runs in axes))
 
 
-def cut(model: Tensors, submodel: Submodel) -> Tensors:
+def extract_submodel(model: Tensors, submodel: Submodel) -> Tensors:
     """Returns the submodel's arrays. They may be views of the model's arrays."""
     return {name: model[name][index] for name, index in submodel.items()}
 
 
-def pasted(arrays: Tensors, submodel: Submodel, onto: Tensors) -> Tensors:
+def insert_submodel(arrays: Tensors, submodel: Submodel, onto: Tensors) -> Tensors:
     """Returns the tensors ``onto``, with the submodel's arrays in their places. Changes nothing."""
     whole = dict(onto)
     for name, index in submodel.items():

@@ -79,7 +79,7 @@ def named(name: str, arrays: Sequence[Array]) -> Tensors:
     return {f"{name}/{i}": array for i, array in enumerate(arrays)}
 
 
-def copied(tensors: Tensors) -> Tensors:
+def copy_tensors(tensors: Tensors) -> Tensors:
     """Returns copies of arrays from a user's code, which may change these arrays later."""
     return {name: np.array(array) for name, array in tensors.items()}
 
@@ -89,7 +89,9 @@ def spec(tensors: Mapping[str, Array]) -> Spec:
     return {key: (dtype_name(array), array.shape) for key, array in tensors.items()}
 
 
-def misfit(found: Spec, wanted: Spec, known_as: Mapping[str, str] | None = None) -> str | None:
+def spec_mismatch(
+    found: Spec, wanted: Spec, known_as: Mapping[str, str] | None = None
+) -> str | None:
     """Returns a description of the first tensor that is not as expected; None if all tensors are as
     expected.
 
@@ -121,7 +123,7 @@ def is_bounded(array: Array) -> bool:
         return array.size == 0 or (float(array.min()) > -LIMIT and float(array.max()) < LIMIT)
 
 
-def not_finite(tensors: Mapping[str, Array]) -> str | None:
+def first_non_finite(tensors: Mapping[str, Array]) -> str | None:
     """Returns the name of the first tensor with NaN or infinity; None if there is none."""
     return next((k for k, a in tensors.items() if is_float(a) and not np.isfinite(a).all()), None)
 
@@ -131,11 +133,11 @@ def tensors_sha256(tensors: Mapping[str, Array]) -> str:
     digest = hashlib.sha256()
     for key, array in tensors.items():
         digest.update(f"{key} {dtype_name(array)} {array.shape}\n".encode())
-        digest.update(raw(array))
+        digest.update(raw_bytes(array))
     return digest.hexdigest()
 
 
-def raw(array: Array) -> memoryview:
+def raw_bytes(array: Array) -> memoryview:
     """Returns the array's little-endian bytes in C order. Copies only if necessary."""
     little = DTYPES.get(dtype_name(array), array.dtype)
     return np.ascontiguousarray(array, dtype=little).reshape(-1).view(np.uint8).data

@@ -16,7 +16,7 @@ import pytest
 from hypothesis import settings
 
 from fluffle.base.errors import UserError
-from fluffle.base.imports import without_collections
+from fluffle.base.imports import gc_disabled
 from fluffle.broker.admin.private_server import find_server
 from fluffle.worker.engines import onednn
 from fluffle.worker.engines.lean_import import lean
@@ -47,7 +47,7 @@ def pytest_collection() -> Generator[None, object, object]:
     for garbage. What is there then stays, so nobody looks for garbage there later.
     """
     gc.freeze()
-    with without_collections(), lean():
+    with gc_disabled(), lean():
         return (yield)
 
 
@@ -92,10 +92,12 @@ class Container:
 
 @pytest.fixture(autouse=True)
 def own_task() -> Iterator[None]:
-    """A task that one test sets with ``registry.use`` does not replace those of the next tests."""
+    """A task that one test sets with ``registry.set_local_task`` does not replace those of the next
+    tests.
+    """
     yield
     if registry := sys.modules.get("fluffle.worker.tasks.registry"):
-        registry.use(None, None)
+        registry.set_local_task(None, None)
 
 
 @pytest.fixture(scope="session")
@@ -169,7 +171,7 @@ def pytest_runtest_protocol() -> Generator[None, object, object]:
         os.environ.clear()
         os.environ.update(before)
         if registry := sys.modules.get("fluffle.worker.tasks.registry"):
-            registry.use(None, None)
+            registry.set_local_task(None, None)
 
 
 @pytest.hookimpl(wrapper=True)

@@ -46,7 +46,7 @@ def write_run(
     ledger.open_run(Experiment.model_validate({"task": {"clients": 5}, **tables}), "run", 1, clock)
     ledger.lead()
     for version, made_s in MADE_S.items():
-        folds = [
+        records = [
             UpdateRecord(
                 **{"update_id": f"run:{turn}:{client}", "client": client, "turn": turn},
                 **{"base_version": base, "staleness": stale, "examples": 10, "worker": worker},
@@ -56,8 +56,8 @@ def write_run(
         ]
         state = {"model/trainable/0": np.full(4, version, np.float32)}
         closed_by = "quorum" if version else "initial"
-        sizes = {fold.update_id: BYTES_UP for fold in folds}
-        made = MakeVersion(version, state, closed_by, folds, 9)
+        sizes = {record.update_id: BYTES_UP for record in records}
+        made = MakeVersion(version, state, closed_by, records, 9)
         ledger.make_version(made, sizes, made_s, keep=3)
     for version, values in metrics.items():
         measured = Evaluation(run=RUN, version=version, worker="e", metrics=values, examples=9)

@@ -14,15 +14,14 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from fluffle.aggregator.coordinator.buffer import Buffer
-from fluffle.aggregator.coordinator.effects import Checkpoint, UpdateRecord
-from fluffle.aggregator.coordinator.lora_ranks import widened
-from fluffle.aggregator.coordinator.norms import finite, norms_of
-from fluffle.aggregator.coordinator.outliers import Recent
+from fluffle.aggregator.coordinator.effects import ResumeState, UpdateRecord
+from fluffle.aggregator.coordinator.lora_ranks import pad_to_full_rank
+from fluffle.aggregator.coordinator.norms import all_finite, norms_of
+from fluffle.aggregator.coordinator.outliers import OutlierDetector
 from fluffle.aggregator.coordinator.rejection_groups import REASONS
-from fluffle.aggregator.coordinator.roster import is_site
 from fluffle.aggregator.coordinator.turns import Turns
 from fluffle.aggregator.strategies.extras import with_extras
-from fluffle.base.checkpoint_fields import saved
+from fluffle.base.checkpoint_fields import saved_fields
 from fluffle.schemas import (
     ClientFailed,
     ClientUpdate,
@@ -33,12 +32,13 @@ from fluffle.schemas import (
     UserError,
     transforms,
 )
-from fluffle.schemas.messages import INITIALISE, assignment_id, resident_update_id
+from fluffle.schemas.messages import INITIALISE, assignment_id, site_update_id
 from fluffle.schemas.metrics.site_metrics import is_mean
-from fluffle.schemas.submodel import cut, fits
+from fluffle.schemas.submodel import extract_submodel, is_valid_submodel
 from fluffle.schemas.tables.update_steps import UpdateStep
-from fluffle.schemas.tensors import Spec, is_float, misfit, spec
+from fluffle.schemas.tensors import Spec, is_float, spec, spec_mismatch
 from fluffle.schemas.weights.extras import extras_in
+from fluffle.schemas.wire.field_types import is_site
 
 #: The name of a tensor: its group, then up to eight parts, because a strategy may add parts.
 _MODEL_NAME = re.compile(r"(trainable|non_trainable)(/[A-Za-z0-9_.-]{1,100}){1,8}")
@@ -47,7 +47,7 @@ _STALEMATE = 3
 
 
 @dataclass(frozen=True, slots=True)
-class Rules:
+class AdmissionRules:
     """Facts about a run, for checking its messages. They never change."""
 
     run: RunStamp
@@ -63,18 +63,18 @@ class Rules:
     code: Path | None = None
 
 
-INITIAL_CHECKS: Sequence[tuple[str, Callable[[ClientUpdate, Rules], bool]]] = (
+INITIAL_CHECKS: Sequence[tuple[str, Callable[[ClientUpdate, AdmissionRules], bool]]] = (
     ("unknown_run", lambda u, rules: u.run.run_id != rules.run.run_id),
     ("forged", lambda u, rules: not _answers_initialise(u, rules)),
     ("wrong_kind", lambda u, _: u.sends != "initial" or not u.tensors),
     ("no_model", lambda u, _: not is_model(u.tensors)),
-    ("not_finite", lambda u, _: not finite(u.tensors)),
+    ("not_finite", lambda u, _: not all_finite(u.tensors)),
 )
 
-FAILURE_CHECKS: Sequence[tuple[str, Callable[[ClientFailed, Rules], bool]]] = (
+FAILURE_CHECKS: Sequence[tuple[str, Callable[[ClientFailed, AdmissionRules], bool]]] = (
     ("unknown_run", lambda f, rules: f.run.run_id != rules.run.run_id),
     ("not_allowed", lambda f, rules: _is_stranger(f, rules)),
-    ("forged", lambda f, rules: not _is_itself(f, rules)),
+    ("forged", lambda f, rules: not _has_valid_identity(f, rules)),
 )
 
 EVALUATION_CHECKS: Sequence[tuple[str, Callable[[Evaluation, RunStamp, int], bool]]] = (
@@ -99,14 +99,14 @@ class UpdateAdmission:
     compares it with recent updates.
     """
 
-    SAVED = saved("residents", "recent")
+    SAVED = saved_fields("residents", recent="outliers")
 
     def __init__(
         self,
         experiment: Experiment,
         run: RunStamp,
         sends: str,
-        checkpoint: Checkpoint,
+        checkpoint: ResumeState,
         code: Path | None = None,
         any_extras: bool = False,
         takes_submodels: bool = False,
@@ -114,7 +114,7 @@ class UpdateAdmission:
         """any_extras: whether updates may have extras that the strategy has not declared.
         takes_submodels: whether the strategy may give turns submodels.
         """
-        self.rules = Rules(
+        self.rules = AdmissionRules(
             run,
             sends,
             experiment.task.clients,
@@ -125,11 +125,13 @@ class UpdateAdmission:
         )
         #: For each site, the newest base version of its counted updates.
         self.residents = dict(checkpoint.residents)
-        self.recent = Recent(experiment.admission, sends, checkpoint.recent, checkpoint.firsts)
+        self.outliers = OutlierDetector(
+            experiment.admission, sends, checkpoint.recent, checkpoint.firsts
+        )
         # The order of arrival must not decide in a deterministic cohort, nor under [privacy].
         self._compares_in_buffer = not (experiment.aggregation.deterministic or experiment.privacy)
         for record in checkpoint.buffered if self._compares_in_buffer else ():
-            self.recent.note(record)
+            self.outliers.note(record)
         #: For each site: how many of its updates in a row were too long.
         self._too_long: Counter[str] = Counter()
         self._measures = experiment.admission.norm_factor > 0
@@ -149,25 +151,28 @@ class UpdateAdmission:
         if update.packed_submodel is not None and not self._has_valid_submodel(update, model):
             return "wrong_shape"
         if self._widens:
-            update = widened(update, model)
-        base = model if (submodel := update.submodel) is None else cut(model, submodel)
+            update = pad_to_full_rank(update, model)
+        base = model if (submodel := update.submodel) is None else extract_submodel(model, submodel)
         # The tensors' lengths are needed later anyway, and they usually prove that all values are
         # finite.
         measures_now = self._measures and not rules.steps
         norms = norms_of(update.tensors, base, rules.sends) if measures_now else {}
-        if not ((measures_now and self.recent.bounds(norms, model)) or finite(update.tensors)):
+        if not (
+            (measures_now and self.outliers.proves_finite(norms, model))
+            or all_finite(update.tensors)
+        ):
             return "not_finite"
         if reason := self._comes_at_wrong_time(update, version, running, turns):
             return reason
-        update, reason = restored(update, rules.steps, expected, rules.code)
+        update, reason = restore_update(update, rules.steps, expected, rules.code)
         if reason is not None:
             return reason
         if self._measures:
             norms = norms or norms_of(update.tensors, model, rules.sends)
         record = UpdateRecord.of(update, version - update.base_version, norms)
         if self._compares_in_buffer:
-            self.recent.note(record)
-        if self.recent.too_long(record, model):
+            self.outliers.note(record)
+        if self.outliers.too_long(record, model):
             if is_site(update.client):
                 self._too_long[update.client] += 1
             return "too_long"
@@ -184,7 +189,7 @@ class UpdateAdmission:
         if not self._measures or len(clients) != 1 or update.client in clients:
             return None
         for record in buffer.records:
-            if self.recent.too_long(record, buffer.model):
+            if self.outliers.too_long(record, buffer.model):
                 return record.client
         return None
 
@@ -210,20 +215,20 @@ class UpdateAdmission:
                 f"the client sends {unused[0]}, but the strategy does not use it: send nothing, "
                 "or write a strategy that reads it (docs/own-method.md)"
             )
-        return misfit(spec(update.tensors), wanted) or REASONS["wrong_shape"]
+        return spec_mismatch(spec(update.tensors), wanted) or REASONS["wrong_shape"]
 
     def _expected_of(self, update: ClientUpdate, buffer: Buffer) -> Spec:
         expected = buffer.expected
         if self._has_valid_submodel(update, buffer.model):
             extras = {name: one for name, one in expected.items() if name not in buffer.model}
-            expected = spec(cut(buffer.model, update.submodel or {})) | extras
+            expected = spec(extract_submodel(buffer.model, update.submodel or {})) | extras
         if not self._any_extras:
             return expected
         return with_extras(expected, update, self.rules.steps, self.rules.code)
 
     def _has_valid_submodel(self, update: ClientUpdate, model: Tensors) -> bool:
         text = update.packed_submodel
-        return text is not None and self._takes_submodels and fits(text, model)
+        return text is not None and self._takes_submodels and is_valid_submodel(text, model)
 
     def _breaks_rules(self, update: ClientUpdate, version: int, expected: Spec) -> str | None:
         """Returns the reason for a rejection, if it is known without reading the values."""
@@ -233,13 +238,13 @@ class UpdateAdmission:
             return "unknown_run"
         if _is_stranger(update, rules):
             return "not_allowed"
-        if not _is_itself(update, rules):
+        if not _has_valid_identity(update, rules):
             return "forged"
         if update.sends != rules.sends:
             return "wrong_kind"
         if update.examples < 1:
             return "no_examples"
-        if update.examples > self.recent.most_examples():
+        if update.examples > self.outliers.most_examples():
             return "too_many_examples"
         if staleness < 0:
             return "unknown_version"
@@ -256,7 +261,7 @@ class UpdateAdmission:
         """Returns the reason for a rejection, if a valid update cannot count now."""
         if not (running and turns.in_time(update, version)):
             return "late"
-        if turns.superseded(update):
+        if turns.is_superseded(update):
             return "superseded"
         if update.base_version <= self.residents.get(update.client, -1):
             return "repeated"
@@ -277,17 +282,17 @@ def first_reason(checks: Iterable[tuple[str, Callable[..., bool]]], *of: object)
     return None
 
 
-def own_id(update_id: str, run_id: str, client: str, turn: int, base_version: int) -> bool:
+def has_expected_id(update_id: str, run_id: str, client: str, turn: int, base_version: int) -> bool:
     """Returns whether the update has the id that its sender must use. For a pooled client, the id
     is made from the client and the turn. For a site, the id is made from the site, the version and
     the attempt.
     """
     if not is_site(client):
         return update_id == assignment_id(run_id, turn, client)
-    return turn > 0 and update_id == resident_update_id(run_id, client, base_version, turn - 1)
+    return turn > 0 and update_id == site_update_id(run_id, client, base_version, turn - 1)
 
 
-def restored(
+def restore_update(
     update: ClientUpdate, steps: Sequence[UpdateStep], expected: Spec, code: Path | None = None
 ) -> tuple[ClientUpdate, str | None]:
     """Reverse the steps that the client applied before it sent the update. Returns the restored
@@ -301,7 +306,7 @@ def restored(
         tensors = transforms.restore(steps, update.tensors, expected, code)
     except ValueError:
         return update, "wrong_shape"
-    if not finite(tensors):
+    if not all_finite(tensors):
         return update, "not_finite"
     return update.model_copy(update={"tensors": tensors}), None
 
@@ -318,26 +323,28 @@ def is_model(tensors: Tensors) -> bool:
 
 def check_initial(tensors: Tensors) -> None:
     """Check that these tensors can be the weights of version 0."""
-    if not (is_model(tensors) and finite(tensors)):
+    if not (is_model(tensors) and all_finite(tensors)):
         raise UserError(
             "--initial: these are not the weights of a model. A model has arrays named "
             "trainable/… (at least one) and non_trainable/…, and all numbers in them are finite."
         )
 
 
-def _is_stranger(message: ClientUpdate | ClientFailed, rules: Rules) -> bool:
+def _is_stranger(message: ClientUpdate | ClientFailed, rules: AdmissionRules) -> bool:
     """Returns whether the message is from a site that the run does not list."""
     return is_site(message.client) and message.client not in rules.residents
 
 
-def _is_itself(message: ClientUpdate | ClientFailed, rules: Rules) -> bool:
+def _has_valid_identity(message: ClientUpdate | ClientFailed, rules: AdmissionRules) -> bool:
     """Returns whether the client exists and the update's id belongs to this client."""
     name = message.client
     if not is_site(name) and not (str(int(name)) == name and int(name) < rules.clients):
         return False
-    return own_id(message.update_id, rules.run.run_id, name, message.turn, message.base_version)
+    return has_expected_id(
+        message.update_id, rules.run.run_id, name, message.turn, message.base_version
+    )
 
 
-def _answers_initialise(update: ClientUpdate, rules: Rules) -> bool:
+def _answers_initialise(update: ClientUpdate, rules: AdmissionRules) -> bool:
     asked = (assignment_id(rules.run.run_id, INITIALISE, "0"), INITIALISE, "0")
     return (update.update_id, update.turn, update.client) == asked

@@ -14,7 +14,7 @@ import math
 from collections.abc import Mapping, Sequence
 
 from fluffle.aggregator.coordinator.client_selector import client_order
-from fluffle.aggregator.coordinator.effects import Checkpoint, UpdateRecord
+from fluffle.aggregator.coordinator.effects import ResumeState, UpdateRecord
 from fluffle.aggregator.strategies.base import (
     State,
     Strategy,
@@ -27,7 +27,7 @@ from fluffle.aggregator.strategies.extras import step_at
 from fluffle.aggregator.strategies.methods.balanced.strategy import without_sites
 from fluffle.aggregator.strategies.wrappers.secure_aggregation import Masked
 from fluffle.aggregator.triggers.base import Held
-from fluffle.base.checkpoint_fields import saved
+from fluffle.base.checkpoint_fields import saved_fields
 from fluffle.base.sizes import MIB
 from fluffle.schemas import ClientUpdate, Tensors
 from fluffle.schemas.secure_masks import Member, Words
@@ -42,13 +42,13 @@ class Buffer:
     keep a reference to this state, because the buffer changes it.
     """
 
-    SAVED = saved(
+    SAVED = saved_fields(
         "model", "closed", "_state", "_waiting", "_recorded", "_fresh", "_unsummed", "_examples",
         "_clients",
     )  # fmt: skip
 
     def __init__(
-        self, strategy: Strategy, checkpoint: Checkpoint, in_client_order: bool, quorum: int
+        self, strategy: Strategy, checkpoint: ResumeState, in_client_order: bool, quorum: int
     ) -> None:
         self._strategy = strategy
         self._masked = strategy if isinstance(strategy, Masked) else None

@@ -8,13 +8,13 @@ from typing import TypeVar
 import numpy as np
 
 from fluffle.aggregator.coordinator.effects import UpdateRecord
-from fluffle.aggregator.coordinator.roster import is_site
 from fluffle.aggregator.mechanisms.noise import uniforms
-from fluffle.aggregator.selections.base import AllBut, Counted, Moment, Selection, learns
+from fluffle.aggregator.selections.base import AllBut, Counted, Moment, Selection, observes_updates
 from fluffle.aggregator.selections.registry import make_selection
-from fluffle.base.checkpoint_fields import saved
-from fluffle.plugins.registry import guarded
+from fluffle.base.checkpoint_fields import saved_fields
+from fluffle.plugins.registry import call_plugin
 from fluffle.schemas import Experiment, UserError
+from fluffle.schemas.wire.field_types import is_site
 
 #: A function (client, now) that returns the next time at which the client is available, by the
 #: caller's clock.
@@ -38,7 +38,7 @@ def sample_cohort(key: bytes, version: int, clients: int, rate: float) -> list[s
 class Selector:
     """Chooses the clients that train next, among all clients that are available and not busy."""
 
-    SAVED = saved("_nobody_until", "_freed")
+    SAVED = saved_fields("_nobody_until", "_freed")
 
     def __init__(
         self,
@@ -81,7 +81,7 @@ class Selector:
     @property
     def learns(self) -> bool:
         """Whether the selection learns from the updates of each version."""
-        return learns(self.selection)
+        return observes_updates(self.selection)
 
     def observe(self, version: int, records: Iterable[UpdateRecord]) -> None:
         """Pass the updates of a new version to the selection."""
@@ -147,7 +147,7 @@ class Selector:
         """
         return self._arrival is None or self._arrival(client, now) <= now
 
-    def freed(self, client: str) -> None:
+    def mark_free(self, client: str) -> None:
         """Record that the client is no longer busy, so that the selection can choose the client
         again.
         """
@@ -173,7 +173,7 @@ class Selector:
         )
 
     def _guarded(self, action: Callable[[], T]) -> T:
-        return guarded("selection", self.selection, action)
+        return call_plugin("selection", self.selection, action)
 
     def _check(self, chosen: Sequence[str], size: int, may: Callable[[str], bool]) -> None:
         """Check that the selection has chosen only allowed clients."""

@@ -16,9 +16,9 @@ from collections.abc import Callable, Iterable
 from typing import ClassVar
 
 from fluffle.aggregator.coordinator.client_selector import Selector, sample_cohort
-from fluffle.aggregator.coordinator.effects import Checkpoint
+from fluffle.aggregator.coordinator.effects import ResumeState
 from fluffle.aggregator.coordinator.turns import Turns
-from fluffle.base.checkpoint_fields import Saved, saved
+from fluffle.base.checkpoint_fields import Saved, saved_fields
 from fluffle.schemas import Assignment, ClientUpdate, Experiment, Plan, RunStamp
 
 
@@ -27,7 +27,9 @@ class CohortTurns(Turns):
 
     SAVED: ClassVar[Saved] = dict(
         Turns.SAVED,
-        **saved("_cohort", first="_first_turn", _again="_to_repeat", _sampled="_sampled_version"),
+        **saved_fields(
+            "_cohort", first="_first_turn", _again="_to_repeat", _sampled="_sampled_version"
+        ),
     )
     _EXACT_VERSION = True
 
@@ -35,7 +37,7 @@ class CohortTurns(Turns):
         self,
         experiment: Experiment,
         run: RunStamp,
-        checkpoint: Checkpoint,
+        checkpoint: ResumeState,
         plan: Plan,
         selector: Selector,
     ) -> None:
@@ -72,9 +74,9 @@ class CohortTurns(Turns):
         """A sampled cohort gets all its turns at once, so it ends with the last open one."""
         return self._sampled_version == version and not self.open
 
-    def contributed(self, update: ClientUpdate, version: int) -> None:
+    def note_contribution(self, update: ClientUpdate, version: int) -> None:
         """The update also fills its client's place in the cohort."""
-        super().contributed(update, version)
+        super().note_contribution(update, version)
         self._cohort[update.client] = True
 
     def take_back(self, client: str) -> None:

@@ -49,8 +49,8 @@ from typing import Literal
 
 from fluffle.aggregator.coordinator.admission import UpdateAdmission
 from fluffle.aggregator.coordinator.client_selector import Selector
-from fluffle.aggregator.coordinator.effects import Checkpoint, Duplicate, Effect, Hold
-from fluffle.aggregator.coordinator.failed_trainings import Failures
+from fluffle.aggregator.coordinator.effects import Duplicate, Effect, Hold, ResumeState
+from fluffle.aggregator.coordinator.failed_trainings import FailedTrainings
 from fluffle.aggregator.coordinator.handlers.evaluations import EvaluationHandler
 from fluffle.aggregator.coordinator.handlers.failures import FailureHandler
 from fluffle.aggregator.coordinator.handlers.initial_version import InitialVersion
@@ -60,16 +60,16 @@ from fluffle.aggregator.coordinator.handlers.publishing import ModelPublisher
 from fluffle.aggregator.coordinator.handlers.run_end import RunEnd
 from fluffle.aggregator.coordinator.handlers.scheduling import RunScheduler
 from fluffle.aggregator.coordinator.handlers.updates import UpdateHandler
-from fluffle.aggregator.coordinator.hang_detection import Pauses
-from fluffle.aggregator.coordinator.liveness import Attendance
+from fluffle.aggregator.coordinator.hang_detection import HangDetector
+from fluffle.aggregator.coordinator.liveness import LivenessTracker
 from fluffle.aggregator.coordinator.run_state import Phase, RunState
-from fluffle.aggregator.coordinator.straggler_wait import Pacing
+from fluffle.aggregator.coordinator.straggler_wait import StragglerWait
 from fluffle.aggregator.coordinator.version_decision import Wait
-from fluffle.aggregator.strategies.base import Strategy, asks_of
+from fluffle.aggregator.strategies.base import Strategy, default_algorithm
 from fluffle.aggregator.strategies.earlier import needs_new_workers
 from fluffle.aggregator.strategies.extras import takes_any_extras
 from fluffle.aggregator.triggers.registry import make_trigger
-from fluffle.base.checkpoint_fields import saved
+from fluffle.base.checkpoint_fields import saved_fields
 from fluffle.schemas import (
     ClientFailed,
     ClientUpdate,
@@ -81,14 +81,15 @@ from fluffle.schemas import (
     Tensors,
 )
 from fluffle.schemas.messages import FromWorker
-from fluffle.schemas.wire.stall_header import Stillness
+from fluffle.schemas.wire.stall_header import StallReport
 
 
 class Coordinator:
     """Passes each event of a run to the part that handles it, and then lets the run advance."""
 
-    SAVED = saved(
-        "buffer", "turns", "admission", "pacing", "_timers", "_failures",
+    SAVED = saved_fields(
+        "buffer", "turns", "admission", "_timers", "_failures",
+        pacing="straggler_wait",
         phase="_state.phase",
         version="_state.version",
         updates="_state.updates",
@@ -110,7 +111,7 @@ class Coordinator:
         experiment: Experiment,
         strategy: Strategy,
         run: RunStamp,
-        checkpoint: Checkpoint,
+        checkpoint: ResumeState,
         selector: Selector | None = None,
         helper_key: str | None = None,
         code: Path | None = None,
@@ -127,7 +128,7 @@ class Coordinator:
         extras = needs_new_workers(strategy)
         #: The plan that workers receive.
         self.plan = Plan.of(
-            experiment, strategy.sends, asks_of(strategy), helper_key, code, extras=extras
+            experiment, strategy.sends, default_algorithm(strategy), helper_key, code, extras=extras
         )
         selector = selector or Selector(experiment)
         for version, records in checkpoint.history:
@@ -150,11 +151,11 @@ class Coordinator:
             takes_submodels=hasattr(strategy, "for_client"),
         )
         known = [*chain(checkpoint.firsts, *checkpoint.recent, checkpoint.buffered)]
-        self.pacing = pacing = Pacing(experiment, known)
-        self.attendance = attendance = Attendance(
-            experiment, self.roster, Pauses(known), checkpoint.failed_sites
+        self.straggler_wait = straggler_wait = StragglerWait(experiment, known)
+        self.liveness = liveness = LivenessTracker(
+            experiment, self.roster, HangDetector(known), checkpoint.failed_sites
         )
-        self._failures = failures = Failures(experiment.concurrency)
+        self._failures = failures = FailedTrainings(experiment.concurrency)
 
         # Each part calls only parts that are made before it.
         self._publisher = publisher = ModelPublisher(state, checkpoint.attempt)
@@ -166,7 +167,7 @@ class Coordinator:
             state,
             admission,
             selector,
-            attendance,
+            liveness,
             failures,
             evaluations,
             publisher,
@@ -174,13 +175,20 @@ class Coordinator:
             end,
         )
         self._failure_handler = failure_handler = FailureHandler(
-            state, admission, attendance, failures, evaluations.site_means, publisher, initial, end
+            state, admission, liveness, failures, evaluations.site_means, publisher, initial, end
         )
         self._update_handler = UpdateHandler(
-            state, admission, attendance, pacing, failures, failure_handler, checkpoints, versions
+            state,
+            admission,
+            liveness,
+            straggler_wait,
+            failures,
+            failure_handler,
+            checkpoints,
+            versions,
         )
         self._scheduler = RunScheduler(
-            state, trigger, pacing, failures, publisher, checkpoints, versions, end
+            state, trigger, straggler_wait, failures, publisher, checkpoints, versions, end
         )
 
     # ---- what observers read
@@ -219,7 +227,7 @@ class Coordinator:
         """
         self._timers.start(now)
         answered = [*filter(self._update_handler.has_answered, self.experiment.residents)]
-        self.attendance.start(self.version, answered, now, self.elapsed_s(now))
+        self.liveness.start(self.version, answered, now, self.elapsed_s(now))
         if self.phase == "running":
             effects = self._versions.resume(now)
         elif initial is not None:
@@ -237,7 +245,7 @@ class Coordinator:
         if the update is new.
         """
         if isinstance(update, ClientUpdate):
-            self.turns.patience.answered(update.update_id, now)
+            self.turns.timeout.answered(update.update_id, now)
         effects: Iterable[Effect]
         if isinstance(update, Evaluation):
             effects = self._on_evaluation(update, now)
@@ -254,19 +262,19 @@ class Coordinator:
             effects = self._update_handler.handle(update, now)
         return self._advance_after(effects, now)
 
-    def on_report(self, client: str, now: float, stillness: Stillness | None) -> list[Effect]:
-        """Handle a client's report that it is at work. stillness: None if it does not tell."""
-        self.attendance.reports(client, self.version, now, stillness)
+    def on_report(self, client: str, now: float, stall_report: StallReport | None) -> list[Effect]:
+        """Handle a client's report that it is at work. stall_report: None if it does not tell."""
+        self.liveness.reports(client, self.version, now, stall_report)
         return self._advance_after([], now)
 
     def on_joined(self, site: str, now: float) -> list[Effect]:
         """Handle a site that has accepted the run, or has started again."""
-        self.attendance.joins(site, self.version, now, self._update_handler.has_answered(site))
+        self.liveness.joins(site, self.version, now, self._update_handler.has_answered(site))
         return self._advance_after([], now)
 
     def on_left(self, site: str, now: float) -> list[Effect]:
         """Handle a site that stops."""
-        self.attendance.leaves(site, self.version)
+        self.liveness.leaves(site, self.version)
         return self._advance_after([], now)
 
     def on_unable(self, site: str, reason: str, now: float) -> list[Effect]:
@@ -314,13 +322,13 @@ class Coordinator:
         examples: how many it trains on; 0 if that is unknown.
         """
         after = math.nextafter(until, math.inf)  # other answers may come first at the same moment
-        self.attendance.works(client, self.version, after, limit=after)
+        self.liveness.works(client, self.version, after, limit=after)
         if examples:
-            self.pacing.note_examples(client, examples)
+            self.straggler_wait.note_examples(client, examples)
 
     def on_rationed(self) -> None:
         """Note that a site's approval or privacy budget limits its updates."""
-        self.pacing.ration()
+        self.straggler_wait.note_rationed()
 
     def on_last_evaluation(self, site: str) -> bool:
         """Note that a site's approved evaluations are used up. Returns whether this is new."""
@@ -330,7 +338,7 @@ class Coordinator:
         """Note that the aggregator could not hear the sites, so their silence is no dropout. A
         round that went on without them would reject their trainings.
         """
-        self.attendance.cannot_hear(now)
+        self.liveness.cannot_hear(now)
 
     # ---- checkpoints
 

@@ -14,20 +14,20 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
-from fluffle.aggregator.strategies.evaluation_score import decisive, score_of
-from fluffle.base.checkpoint_fields import saved
+from fluffle.aggregator.strategies.evaluation_score import decision_metrics, score_of
+from fluffle.base.checkpoint_fields import saved_fields
 from fluffle.schemas import Evaluation
 from fluffle.schemas.experiment import ExperimentTable
 from fluffle.schemas.metrics.criterion import criterion_of, metric_text
 from fluffle.schemas.metrics.site_metrics import is_mean
 
 
-class Stopping:
+class EarlyStopping:
     """Decides whether an evaluation ends the run. The object receives evaluations in the order of
     their arrival.
     """
 
-    SAVED = saved("yardstick", "_newest", "_best", "_waited")
+    SAVED = saved_fields("yardstick", "_newest", "_best", "_waited")
 
     def __init__(
         self,
@@ -59,15 +59,15 @@ class Stopping:
         continues.
         """
         target = self._table.target_accuracy
-        accuracy = decisive(metrics).get("accuracy", 0.0)
-        prefix = "" if decisive(metrics) is metrics else "validation "
+        accuracy = decision_metrics(metrics).get("accuracy", 0.0)
+        prefix = "" if decision_metrics(metrics) is metrics else "validation "
         if is_mean(self.yardstick):
             prefix = f"the sites' mean {prefix}"
         self._wait(version, metrics)
         if target is not None and accuracy >= target:
             return f"{prefix}accuracy {metric_text('accuracy', accuracy)} was reached"
-        criterion = criterion_of(self._table.best_by, decisive(metrics))
-        value = criterion.value_in(decisive(metrics))
+        criterion = criterion_of(self._table.best_by, decision_metrics(metrics))
+        value = criterion.value_in(decision_metrics(metrics))
         if is_mean(self.yardstick) and criterion.name == "auc" and "auc" in metrics:
             prefix = "all sites' "  # it comes from their bins, and is no mean
         wanted = self._table.target_value
@@ -86,7 +86,10 @@ class Stopping:
         """Returns whether test metrics decide when the run ends. This is the case if evaluations
         can end the run, and this evaluation has no validation metrics.
         """
-        return self._table.stops_by_results and decisive(evaluation.metrics) is evaluation.metrics
+        return (
+            self._table.stops_by_results
+            and decision_metrics(evaluation.metrics) is evaluation.metrics
+        )
 
     def lacks(self, evaluation: Evaluation) -> str | None:
         """Returns a warning if the evaluation lacks the metric of ``best_by``; otherwise None."""
@@ -110,7 +113,7 @@ class Stopping:
                 "number. Try a smaller training.learning_rate or "
                 "aggregation.server_learning_rate."
             )
-        metrics = decisive(evaluation.metrics)
+        metrics = decision_metrics(evaluation.metrics)
         # A site's policy may withhold the accuracy, and a site never makes a run fail.
         needs_accuracy = self._table.target_accuracy is not None and not is_mean(evaluation.worker)
         if needs_accuracy and "accuracy" not in metrics:

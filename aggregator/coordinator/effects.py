@@ -225,7 +225,7 @@ Effect = (
 
 
 @dataclass(slots=True)
-class Checkpoint:
+class ResumeState:
     """The state that the ledger stores, so that a run can continue."""
 
     version: int = 0

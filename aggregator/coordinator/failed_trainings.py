@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from fluffle.base.checkpoint_fields import saved
+from fluffle.base.checkpoint_fields import saved_fields
 from fluffle.schemas import ClientFailed, ClientUpdate, Experiment
 from fluffle.schemas.codec import one_line
 
@@ -21,10 +21,10 @@ MAX_TRIES = 30
 MAX_FAILURES = 100
 
 
-class Failures:
+class FailedTrainings:
     """The failed trainings of pooled clients since the last counted update."""
 
-    SAVED = saved(
+    SAVED = saved_fields(
         "in_a_row", "_clients", "_last_client", "_last_reason", "_next_turn", "_failed_on",
         "_worker_of",
     )  # fmt: skip
@@ -100,14 +100,14 @@ class Failures:
         """Returns why the run ends. updates: the number of updates in the open buffer."""
         if not updates:
             return f"{self.in_a_row} trainings failed in a row: {self._last_reason}"
-        needs = needed(experiment, without_failed=True)
+        needs = required_updates(experiment, without_failed=True)
         return (
             f"too few clients can train: a version needs {needs}, but has only "
             f"{updates}. Client {self._last_client} failed: {self._last_reason}"
         )
 
 
-def needed(experiment: Experiment, without_failed: bool = False) -> str:
+def required_updates(experiment: Experiment, without_failed: bool = False) -> str:
     """Returns how many updates a version needs, with the key that requires this number.
 
     without_failed: if all missing clients have failed.

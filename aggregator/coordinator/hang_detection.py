@@ -11,13 +11,12 @@ from fluffle.aggregator.coordinator.effects import UpdateRecord
 from fluffle.schemas.hang_timeout import (
     FIRST_WAIT_S,
     FIRST_WAIT_WITH_STEPS_S,
+    LONGEST_S,
     hang_timeout_s,
     recent_pauses,
 )
-from fluffle.schemas.wire.stall_header import Stillness
+from fluffle.schemas.wire.stall_header import StallReport
 
-#: No wait for a client is longer. Steps can be counted for ever, and a site may claim progress.
-LONGEST_S = 7 * 24 * 3600.0
 #: A site that starts more often without an update crashes in each training, and is restarted.
 MOST_STARTS = 3
 #: The number of clients whose pauses are remembered.
@@ -43,7 +42,7 @@ class _Training:
         self.moved_at = max(self.moved_at, at)
 
 
-class Pauses:
+class HangDetector:
     """The progress of the reported trainings, and the longest pauses of earlier ones."""
 
     def __init__(self, known: Iterable[UpdateRecord] = ()) -> None:
@@ -58,22 +57,24 @@ class Pauses:
                 self._remember(update.client, took_s)
 
     def limit_after(
-        self, client: str, now: float, stillness: Stillness | None, holds_s: float
+        self, client: str, now: float, stall_report: StallReport | None, holds_s: float
     ) -> float:
         """Note a report. Returns the time at which the wait ends without further progress.
 
         holds_s: the time within which the next report must come. No limit is shorter.
         """
-        moved_at = now - stillness.seconds if stillness else now
+        moved_at = now - stall_report.seconds if stall_report else now
         training = self._trainings.setdefault(client, _Training(now, moved_at, now))
-        if stillness is not None:
+        if stall_report is not None:
             training.move(moved_at)
-            training.has_steps |= stillness.has_steps
+            training.has_steps |= stall_report.has_steps
         training.heard_at = now
         if client in self._hung or self.keeps_restarting(client):
             return -inf
         earlier = self._earlier.get(client, ())
-        first_s = FIRST_WAIT_WITH_STEPS_S if stillness and stillness.has_steps else FIRST_WAIT_S
+        first_s = (
+            FIRST_WAIT_WITH_STEPS_S if stall_report and stall_report.has_steps else FIRST_WAIT_S
+        )
         least_s = holds_s if earlier else first_s
         allowed_s = hang_timeout_s((training.longest_pause_s, *earlier), least_s)
         training.limit = min(training.moved_at + allowed_s, training.began_at + LONGEST_S)

@@ -10,11 +10,13 @@ from __future__ import annotations
 from collections.abc import Container
 from math import inf
 
-from fluffle.aggregator.coordinator.hang_detection import LONGEST_S, Pauses
-from fluffle.aggregator.coordinator.roster import WITH_TURN, Roster, State, is_site
+from fluffle.aggregator.coordinator.hang_detection import HangDetector
+from fluffle.aggregator.coordinator.roster import WITH_TURN, Roster, State
 from fluffle.schemas import Experiment
+from fluffle.schemas.hang_timeout import LONGEST_S
+from fluffle.schemas.wire.field_types import is_site
 from fluffle.schemas.wire.run_status import SITE_REPORTED_S
-from fluffle.schemas.wire.stall_header import Stillness
+from fluffle.schemas.wire.stall_header import StallReport
 
 #: A worker reports a long training every minute. The training is taken to go on for this time.
 WORKER_REPORTED_S = 90.0
@@ -23,15 +25,15 @@ WORKER_REPORTED_S = 90.0
 STARTING_S = 600.0
 
 
-class Attendance:
+class LivenessTracker:
     """Keeps the states of sites, and of pooled clients that report their work."""
 
     def __init__(
-        self, experiment: Experiment, roster: Roster, pauses: Pauses, unable: Container[str]
+        self, experiment: Experiment, roster: Roster, hangs: HangDetector, unable: Container[str]
     ) -> None:
         """unable: the sites that have only failed before this start."""
         self._unable_at_start = unable
-        self.pauses = pauses
+        self.hangs = hangs
         self._experiment = experiment
         self._roster = roster
         self._starting_until = inf
@@ -82,21 +84,23 @@ class Attendance:
 
     def joins(self, site: str, version: int, now: float, has_answered: bool) -> None:
         """Note that a site has accepted the run, or has started again."""
-        self.pauses.started(site)
+        self.hangs.started(site)
         self.is_back(site, version, now, has_answered)
-        if self.pauses.keeps_restarting(site):
+        if self.hangs.keeps_restarting(site):
             self._roster.move(site, "stand still")
 
-    def reports(self, name: str, version: int, now: float, stillness: Stillness | None) -> None:
+    def reports(
+        self, name: str, version: int, now: float, stall_report: StallReport | None
+    ) -> None:
         """Note that a client says that it is at work."""
         if self._roster[name].state == "hung":
             self._roster[name].until = now + WORKER_REPORTED_S
         if not self._may_work(name):
             return
         if not is_site(name) and self._roster[name].state == "asked":
-            self.pauses.begins_turn(name)
+            self.hangs.begins_turn(name)
         holds_s = SITE_REPORTED_S if is_site(name) else WORKER_REPORTED_S
-        limit = self.pauses.limit_after(name, now, stillness, holds_s)
+        limit = self.hangs.limit_after(name, now, stall_report, holds_s)
         if limit <= now:
             self._roster.move(name, "stand still").until = now + holds_s
         else:
@@ -115,7 +119,7 @@ class Attendance:
 
     def find_stuck(self, now: float) -> None:
         """Note the pooled clients whose limit has passed since their last report."""
-        for name in self.pauses.reported():
+        for name in self.hangs.reported():
             client = self._roster[name]
             if not is_site(name) and client.until <= now and self._is_stuck(name):
                 self._roster.move(name, "stand still").until = now + WORKER_REPORTED_S
@@ -138,7 +142,7 @@ class Attendance:
     def _is_stuck(self, name: str) -> bool:
         client = self._roster[name]
         has_reached_limit = client.state == "working" and client.limit <= client.until
-        return has_reached_limit and self.pauses.stands_still(name)
+        return has_reached_limit and self.hangs.stands_still(name)
 
     def _may_work(self, name: str) -> bool:
         state = self._roster[name].state

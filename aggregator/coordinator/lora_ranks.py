@@ -14,7 +14,7 @@ from functools import cache
 import numpy as np
 
 from fluffle.schemas import Assignment, ClientUpdate, Tensors, UserError
-from fluffle.schemas.submodel import packed, pasted
+from fluffle.schemas.submodel import encode_submodel, insert_submodel
 
 #: peft's names of the two matrices. A bias of B has no rank.
 _MATRIX = re.compile(r"(?:^|\.)lora_(?:embedding_)?([AB])\.")
@@ -30,7 +30,7 @@ def ranked_turns(
     @cache
     def submodel_of(rank: int) -> str:
         first = {name: (*[slice(None)] * axis, slice(rank)) for name, axis in axes.items()}
-        return packed(dict.fromkeys(model, ()) | first, model, f"{_KEY} makes")
+        return encode_submodel(dict.fromkeys(model, ()) | first, model, f"{_KEY} makes")
 
     submodels = [submodel_of(ranks[int(turn.client) % len(ranks)]) for turn in turns]
     pairs = zip(turns, submodels, strict=True)
@@ -63,11 +63,11 @@ def rank_axes(model: Tensors, highest: int) -> dict[str, int]:
     return axes
 
 
-def widened(update: ClientUpdate, model: Tensors) -> ClientUpdate:
+def pad_to_full_rank(update: ClientUpdate, model: Tensors) -> ClientUpdate:
     """Returns an update of the whole model, in which nothing outside the submodel has changed."""
     if (submodel := update.submodel) is None:
         return update
     deltas = [name for name in model if update.sends == "delta" and name.startswith("trainable/")]
     unchanged = model | {name: np.zeros_like(model[name]) for name in deltas}
-    tensors = update.tensors | pasted(update.tensors, submodel, unchanged)
+    tensors = update.tensors | insert_submodel(update.tensors, submodel, unchanged)
     return update.model_copy(update={"tensors": tensors, "packed_submodel": None})

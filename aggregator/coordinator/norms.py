@@ -26,7 +26,7 @@ _BLOCK = 8192
 _AT_ONCE = 32 * _BLOCK
 
 
-class Measured(dict[str, Array]):
+class TensorsWithNorms(dict[str, Array]):
     """An update's tensors with their lengths (L2 norms), measured by the thread that trained the
     client.
 
@@ -53,7 +53,7 @@ class Measured(dict[str, Array]):
         return self._norms if sends == self._sends else None
 
 
-def finite(tensors: Tensors) -> bool:
+def all_finite(tensors: Tensors) -> bool:
     """Returns whether all values are finite and within ±``LIMIT``."""
     return all(is_bounded(array) for array in tensors.values() if is_float(array))
 
@@ -62,14 +62,14 @@ def norms_of(tensors: Tensors, model: Tensors, sends: str) -> dict[str, float]:
     """Returns the length (L2 norm) of each group of tensors in an update. ``sends``: whether
     clients send "delta" or "weights".
     """
-    if isinstance(tensors, Measured) and (known := tensors.norms(model, sends)) is not None:
+    if isinstance(tensors, TensorsWithNorms) and (known := tensors.norms(model, sends)) is not None:
         return known
     return _norms_of_block([tensors], model, sends)[0]
 
 
-def measure_together(
+def measure_batch(
     updates: Sequence[Tensors], model: Tensors, sends: str
-) -> list[Measured | None]:
+) -> list[TensorsWithNorms | None]:
     """Measure updates that were trained together. Their lengths are the same as by ``norms_of``,
     bit for bit. If an update has a value that is not finite, its result is None.
     """
@@ -78,7 +78,7 @@ def measure_together(
     else:
         lengths = [norms_of(tensors, model, sends) for tensors in updates]
     return [
-        Measured(tensors, norms, model, sends) if isfinite(sum(norms.values())) else None
+        TensorsWithNorms(tensors, norms, model, sends) if isfinite(sum(norms.values())) else None
         for tensors, norms in zip(updates, lengths, strict=True)
     ]
 
@@ -137,6 +137,6 @@ def _squared(values: Array, base: Array | None) -> float:
     return total if isfinite(total) else squared_norm(values, base)
 
 
-def length_of(model: Tensors) -> float:
+def model_norm(model: Tensors) -> float:
     """Returns the length of a model's weights."""
     return sqrt(sum([_squared(array, None) for array in model.values() if is_float(array)]))

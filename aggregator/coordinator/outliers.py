@@ -22,10 +22,10 @@ import numpy as np
 
 from fluffle.aggregator.coordinator.client_selector import client_order
 from fluffle.aggregator.coordinator.effects import UpdateRecord
-from fluffle.aggregator.coordinator.norms import length_of
+from fluffle.aggregator.coordinator.norms import model_norm
 from fluffle.aggregator.expected_norm import RANDOM_WALK
 from fluffle.aggregator.strategies.arithmetic.summation import Sum
-from fluffle.base.checkpoint_fields import saved
+from fluffle.base.checkpoint_fields import saved_fields
 from fluffle.schemas import Tensors
 from fluffle.schemas.experiment import AdmissionTable
 from fluffle.schemas.tensors import LIMIT
@@ -47,12 +47,12 @@ _BESIDE_ONE = 1.0
 _EXAMPLES = "/examples"
 
 
-class Recent:
+class OutlierDetector:
     """The updates of the last versions. They determine the largest norm and the largest number
     of examples that a new update may have.
     """
 
-    SAVED = saved("_versions", "_clients", "_firsts", "_model_length", _limits=None)
+    SAVED = saved_fields("_versions", "_clients", "_firsts", "_model_length", _limits=None)
 
     def __init__(
         self,
@@ -101,7 +101,7 @@ class Recent:
             return min(most, factor * self._median(_EXAMPLES))
         return most
 
-    def bounds(self, norms: Mapping[str, float], model: Tensors) -> bool:
+    def proves_finite(self, norms: Mapping[str, float], model: Tensors) -> bool:
         """Returns whether the L2 norms of an update's tensors prove that all values are finite and
         within ±``LIMIT``.
         """
@@ -157,12 +157,12 @@ class Recent:
         """
         if group not in self._scales:
             own = {key: array for key, array in model.items() if key.startswith(f"{group}/")}
-            self._scales[group] = length_of(own or model)
+            self._scales[group] = model_norm(own or model)
         return self._scales[group]
 
     def _length(self, model: Tensors) -> float:
         if self._model_length is None:
-            self._model_length = length_of(model)
+            self._model_length = model_norm(model)
         return self._model_length
 
     def _has_enough(self, name: str) -> bool:

@@ -25,7 +25,7 @@ from dataclasses import dataclass
 from math import inf
 from typing import Literal, get_args
 
-from fluffle.base.checkpoint_fields import saved
+from fluffle.base.checkpoint_fields import saved_fields
 from fluffle.schemas import Assignment
 
 State = Literal[
@@ -83,7 +83,7 @@ class Client:
 class Roster:
     """All clients that are not free. ``name in roster`` says whether a client is among them."""
 
-    SAVED = saved("_clients", "_of_state")
+    SAVED = saved_fields("_clients", "_of_state")
 
     def __init__(self) -> None:
         self._clients: dict[str, Client] = {}
@@ -121,8 +121,3 @@ class Roster:
         """Returns the clients that are known to be at work, or have just begun."""
         groups = self._of_state["asked"], self._of_state["working"]
         return {name: one for group in groups for name, one in group.items() if one.until > now}
-
-
-def is_site(client: str) -> bool:
-    """Returns whether this is the name of a site. Pooled clients have numbers."""
-    return not client.isdecimal()

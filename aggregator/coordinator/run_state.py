@@ -8,7 +8,7 @@ from fluffle.aggregator.coordinator.buffer import Buffer
 from fluffle.aggregator.coordinator.client_selector import Selector
 from fluffle.aggregator.coordinator.cohort_turns import CohortTurns
 from fluffle.aggregator.coordinator.concurrent_turns import ConcurrentTurns
-from fluffle.aggregator.coordinator.effects import Checkpoint
+from fluffle.aggregator.coordinator.effects import ResumeState
 from fluffle.aggregator.coordinator.timers import Timers
 from fluffle.aggregator.coordinator.turns import Turns
 from fluffle.aggregator.strategies.base import Strategy
@@ -26,7 +26,7 @@ class RunState:
         strategy: Strategy,
         stamp: RunStamp,
         plan: Plan,
-        checkpoint: Checkpoint,
+        checkpoint: ResumeState,
         selector: Selector,
     ) -> None:
         self.experiment = experiment

@@ -17,7 +17,7 @@ from collections.abc import Container, Mapping, Sequence
 from itertools import islice
 from statistics import fmean
 
-from fluffle.aggregator.coordinator.effects import Checkpoint
+from fluffle.aggregator.coordinator.effects import ResumeState
 from fluffle.schemas import Evaluation, RunStamp
 from fluffle.schemas.messages import VALIDATION
 from fluffle.schemas.metrics.criterion import NAMED, SITE_MEAN
@@ -36,7 +36,7 @@ _WITH_AUC = "+auc"
 class SiteMeans:
     """The newest results of each site of a run."""
 
-    def __init__(self, sites: Sequence[str], checkpoint: Checkpoint) -> None:
+    def __init__(self, sites: Sequence[str], checkpoint: ResumeState) -> None:
         self._sites = sites
         #: For each site that shares metrics: its newest metrics, by version.
         self._results = checkpoint.site_results

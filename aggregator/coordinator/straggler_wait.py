@@ -12,12 +12,12 @@ from collections.abc import Iterable, Mapping
 from statistics import fmean
 
 from fluffle.aggregator.coordinator.effects import UpdateRecord
-from fluffle.aggregator.coordinator.roster import is_site
 from fluffle.aggregator.strategies.effective_weights import LARGE_SHARE
 from fluffle.aggregator.strategies.methods.balanced.strategy import MAX_CLIENTS
-from fluffle.base.checkpoint_fields import saved
+from fluffle.base.checkpoint_fields import saved_fields
 from fluffle.schemas import Experiment
 from fluffle.schemas.consistency.selection_and_trigger import UNIFORM
+from fluffle.schemas.wire.field_types import is_site
 
 #: The smallest allowance, in trainings of a usual client.
 LAPS = 3
@@ -27,7 +27,7 @@ _ANSWERS = 20
 _STEP = 200
 
 
-def allowance(experiment: Experiment, is_rationed: bool = False) -> float:
+def straggler_allowance(experiment: Experiment, is_rationed: bool = False) -> float:
     """Returns the allowance; inf if the experiment's keys set the pace.
 
     is_rationed: whether a site may send only a limited number of updates.
@@ -49,14 +49,14 @@ def allowance(experiment: Experiment, is_rationed: bool = False) -> float:
     return max(least, versions / _ANSWERS)
 
 
-class Pacing:
+class StragglerWait:
     """Names the clients for which a version that has its quorum still waits."""
 
-    SAVED = saved("has_waited", "_examples")
+    SAVED = saved_fields("has_waited", "_examples")
 
     def __init__(self, experiment: Experiment, known: Iterable[UpdateRecord]) -> None:
         self._experiment = experiment
-        self._allowance = allowance(experiment)
+        self._allowance = straggler_allowance(experiment)
         self._examples = {update.client: update.examples for update in known}
         #: Whether the allowance has had an effect on this run.
         self.has_waited = False
@@ -66,9 +66,9 @@ class Pacing:
         """Whether versions of this run ever wait."""
         return self._allowance < math.inf
 
-    def ration(self) -> None:
+    def note_rationed(self) -> None:
         """Note that a site's approval or privacy budget limits its updates."""
-        self._allowance = allowance(self._experiment, is_rationed=True)
+        self._allowance = straggler_allowance(self._experiment, is_rationed=True)
 
     def note_examples(self, client: str, examples: int) -> None:
         """Note how many examples a client trains on."""

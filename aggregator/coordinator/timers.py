@@ -7,7 +7,7 @@ that is due could look as if it were not due. A virtual clock would then call th
 
 from __future__ import annotations
 
-from fluffle.base.checkpoint_fields import saved
+from fluffle.base.checkpoint_fields import saved_fields
 from fluffle.schemas import Experiment
 
 #: The first number is the time for which a finished run waits for its last evaluation. The second
@@ -27,7 +27,7 @@ class Timers:
     aggregator started.
     """
 
-    SAVED = saved(
+    SAVED = saved_fields(
         "deadline", "decide_at", "_before_s", "_started_at", "_held_since", "_waits_until"
     )
 

@@ -10,8 +10,8 @@ from fluffle.aggregator.coordinator.turns import Turns
 from fluffle.aggregator.strategies.base import State, model_of
 from fluffle.aggregator.strategies.extras import Order
 from fluffle.schemas import Assignment, Experiment, Tensors, UserError
-from fluffle.schemas.consistency.submodels import against_submodels
-from fluffle.schemas.submodel import packed
+from fluffle.schemas.consistency.submodels import submodel_conflict
+from fluffle.schemas.submodel import encode_submodel
 
 
 def ordered_turns(
@@ -58,11 +58,11 @@ def _with_order(
         said = f"The method for_client of {experiment.aggregation.strategy} returned"
         if setting := _against_own_submodels(experiment):
             raise UserError(f"{said} a submodel, which does not work with {setting}. Remove it.")
-        own["packed_submodel"] = packed(order.submodel, model, said)
+        own["packed_submodel"] = encode_submodel(order.submodel, model, said)
     return turn.model_copy(update=own)
 
 
 def _against_own_submodels(experiment: Experiment) -> str | None:
     if experiment.participation.lora_ranks:
         return "participation.lora_ranks, which also chooses submodels"
-    return against_submodels(experiment)
+    return submodel_conflict(experiment)

@@ -20,7 +20,7 @@ from __future__ import annotations
 
 from collections import deque
 
-from fluffle.base.checkpoint_fields import saved
+from fluffle.base.checkpoint_fields import saved_fields
 from fluffle.schemas.tables.participation import LONGEST_TURN_S
 
 MIN_S = 10.0
@@ -32,12 +32,12 @@ FACTOR = 3.0
 _REMEMBERED = 4096
 
 
-class Patience:
+class TurnTimeout:
     """Uses the durations of recent turns to decide how long the aggregator waits for the answer
     to a turn.
     """
 
-    SAVED = saved("seconds", "_issued", "_took", "_longest")
+    SAVED = saved_fields("seconds", "_issued", "_took", "_longest")
 
     def __init__(self, said: float | None, in_flight: int) -> None:
         """said: the deadline in the experiment file, in seconds, or None if the file sets no

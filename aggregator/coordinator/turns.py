@@ -1,6 +1,6 @@
 """Issues turns to pooled clients, and knows which turns are open and which are overdue.
 
-A turn is overdue after ``patience`` seconds. ``patience`` may change while a turn is open. A turn
+A turn is overdue after ``timeout`` seconds. ``timeout`` may change while a turn is open. A turn
 is not overdue while its client is known to be at work.
 
 ``Turns`` has what both values of ``participation.mode`` share. ``ConcurrentTurns`` and
@@ -21,12 +21,13 @@ from collections.abc import Callable, Container, Iterable, Iterator
 from typing import ClassVar, Literal
 
 from fluffle.aggregator.coordinator.client_selector import NEVER, Selector
-from fluffle.aggregator.coordinator.effects import Checkpoint
-from fluffle.aggregator.coordinator.roster import Roster, is_site
-from fluffle.aggregator.coordinator.turn_timeout import Patience
-from fluffle.base.checkpoint_fields import Saved, saved
+from fluffle.aggregator.coordinator.effects import ResumeState
+from fluffle.aggregator.coordinator.roster import Roster
+from fluffle.aggregator.coordinator.turn_timeout import TurnTimeout
+from fluffle.base.checkpoint_fields import Saved, saved_fields
 from fluffle.schemas import Assignment, ClientUpdate, Experiment, Plan, RunStamp
 from fluffle.schemas.messages import INITIALISE, assignment_id, state_name
+from fluffle.schemas.wire.field_types import is_site
 
 #: What pooled clients can still add to the open buffer. answers: a turn is open, or a client comes
 #: before the deadline. away: the next one comes later. gone: the missing ones never come.
@@ -47,8 +48,9 @@ class _InAny:
 class Turns(ABC):
     """The turns that were issued and have no answer yet, in the order of their issue."""
 
-    SAVED: ClassVar[Saved] = saved(
-        "next", "open", "patience", "roster", "unfinished", "resting", "_states", "_in_buffer",
+    SAVED: ClassVar[Saved] = saved_fields(
+        "next", "open", "roster", "unfinished", "resting", "_states", "_in_buffer",
+        patience="timeout",
         _waits="_lacks_client", first=None, _again=None, _cohort=None, _sampled=None,
         left_out=None, waiting=None, _busy=None, _sites_left_out=None, _trains_until=None,
     )  # fmt: skip
@@ -59,14 +61,14 @@ class Turns(ABC):
         self,
         experiment: Experiment,
         run: RunStamp,
-        checkpoint: Checkpoint,
+        checkpoint: ResumeState,
         plan: Plan,
         selector: Selector,
     ) -> None:
         #: The number of the next turn.
         self.next = max(checkpoint.turn, INITIALISE + 1)
         #: The object that decides how long a turn may take.
-        self.patience = Patience(
+        self.timeout = TurnTimeout(
             experiment.participation.assignment_deadline_s, experiment.concurrency
         )
         #: For each assignment id: the assignment, and the time of its issue. The oldest assignment
@@ -150,7 +152,7 @@ class Turns(ABC):
             return None
         return self._states.get(client, "")
 
-    def superseded(self, update: ClientUpdate) -> bool:
+    def is_superseded(self, update: ClientUpdate) -> bool:
         """Returns whether this update started from an old state of its client. This is the case if
         another update of the client was counted after this training began.
         """
@@ -170,7 +172,7 @@ class Turns(ABC):
         """
         return self._once_per_buffer and update.client in self._in_buffer
 
-    def contributed(self, update: ClientUpdate, version: int) -> None:
+    def note_contribution(self, update: ClientUpdate, version: int) -> None:
         """End the turn of this update, and remember that the buffer contains the update."""
         self.close(update.update_id)
         self._in_buffer.add(update.client)
@@ -183,9 +185,11 @@ class Turns(ABC):
             self._states[update.client] = name
 
     def take_back(self, client: str) -> None:
-        """Undo ``contributed`` for all updates of a client, none of which is in a version yet."""
+        """Undo ``note_contribution`` for all updates of a client, none of which is in a version
+        yet.
+        """
         self._in_buffer.discard(client)
-        self._selector.freed(client)
+        self._selector.mark_free(client)
         if self._states is not None:
             self._states.pop(client, None)
 
@@ -193,7 +197,7 @@ class Turns(ABC):
         """Give a client turns again, if it was hung."""
         if client in self.roster.among("hung"):
             self.roster.move(client, "finish")
-            self._selector.freed(client)
+            self._selector.mark_free(client)
 
     def close(self, update_id: str, event: Literal["finish", "drop"] = "finish") -> bool:
         """End a turn, with its answer or without. Returns False if the turn was not open."""
@@ -201,7 +205,7 @@ class Turns(ABC):
         if entry is None:
             return False
         self.roster.move(entry[0].client, event)
-        self._selector.freed(entry[0].client)
+        self._selector.mark_free(entry[0].client)
         return True
 
     def fail(self, update_id: str) -> bool:
@@ -247,7 +251,7 @@ class Turns(ABC):
         """End the turns that have no answer at their deadline. Returns these turns as dropouts."""
         due = []
         for assignment, issued in self.open.values():
-            if issued + self.patience.seconds > now:
+            if issued + self.timeout.seconds > now:
                 break
             due.append(assignment)
         has_limit = self._experiment.participation.assignment_deadline_s is not None
@@ -266,7 +270,7 @@ class Turns(ABC):
         available for a waiting turn, whichever is earlier.
         """
         first = next((issued for _, issued in self.open.values()), NEVER)
-        overdue = first + self.patience.seconds
+        overdue = first + self.timeout.seconds
         return min(overdue, self._selector.next_arrival) if self._lacks_client else overdue
 
     def open_numbers(self) -> Iterator[int]:
@@ -275,7 +279,7 @@ class Turns(ABC):
 
     def _release_failed(self, client: str) -> None:
         self.roster.move(client, "release")
-        self._selector.freed(client)
+        self._selector.mark_free(client)
 
     def _is_at_work(self, client: str, now: float) -> bool:
         working = self.roster.among("working").get(client)
@@ -330,7 +334,7 @@ class Turns(ABC):
     def _add(self, assignment: Assignment, now: float) -> Assignment:
         self.open[assignment.assignment_id] = (assignment, now)
         if assignment.kind == "train":
-            self.patience.issued(assignment.assignment_id, now)
+            self.timeout.issued(assignment.assignment_id, now)
         client = self.roster.move(assignment.client, "ask")
         client.turn = assignment
         client.began = assignment.version

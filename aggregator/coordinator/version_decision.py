@@ -2,7 +2,8 @@
 
 ``decide`` is a pure function, and the only place with these rules. The first that applies holds:
 
-1. A buffer with its quorum closes, unless ``pacing`` names clients at work for which it waits.
+1. A buffer with its quorum closes, unless ``straggler_wait`` names clients at work for which it
+waits.
 2. Without its quorum, it waits for the clients that can still answer, but never beyond a deadline
    that the experiment sets.
 3. The first round among sites waits for those that have not decided yet.
@@ -20,7 +21,7 @@ from math import inf
 from typing import Literal, NamedTuple, Self
 
 from fluffle.aggregator.coordinator.roster import Client, Roster
-from fluffle.aggregator.coordinator.straggler_wait import Pacing
+from fluffle.aggregator.coordinator.straggler_wait import StragglerWait
 from fluffle.aggregator.coordinator.turns import Outlook
 from fluffle.schemas import Experiment
 from fluffle.schemas.consistency.selection_and_trigger import UPDATES
@@ -54,7 +55,7 @@ class Wait(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Rules:
+class DecisionRules:
     """The keys that decide, which never change during an aggregator's life."""
 
     #: ``closed_by`` of a buffer that has its quorum.
@@ -99,10 +100,10 @@ class Situation(NamedTuple):
     deadline: float
     roster: Roster
     pool: Outlook
-    pacing: Pacing
+    straggler_wait: StragglerWait
 
 
-def decide(rules: Rules, situation: Situation, now: float) -> Close | Abort | Wait:
+def decide(rules: DecisionRules, situation: Situation, now: float) -> Close | Abort | Wait:
     """Returns what becomes of the open buffer now."""
     if situation.is_full:
         return _wait_for_pace(situation, now) or Close(rules.when_full)
@@ -130,11 +131,11 @@ def decide(rules: Rules, situation: Situation, now: float) -> Close | Abort | Wa
 
 
 def _wait_for_pace(situation: Situation, now: float) -> Wait | None:
-    if not situation.pacing.is_on:
+    if not situation.straggler_wait.is_on:
         return None
     at_work = situation.roster.at_work(now)
     began = {name: one.began for name, one in at_work.items() if name not in situation.answered}
-    names = situation.pacing.awaited(situation.version, began, len(situation.answered))
+    names = situation.straggler_wait.awaited(situation.version, began, len(situation.answered))
     if not names:
         return None
     until = min(at_work[name].until for name in names)
@@ -142,7 +143,7 @@ def _wait_for_pace(situation: Situation, now: float) -> Wait | None:
     return Wait("behind" if situation.version else "second", names, until, limit)
 
 
-def _wait_for_answers(rules: Rules, situation: Situation, now: float) -> Wait | None:
+def _wait_for_answers(rules: DecisionRules, situation: Situation, now: float) -> Wait | None:
     roster = situation.roster
     deadline = situation.deadline
     if situation.pool == "hopeless" or (rules.is_deadline_fixed and now >= deadline):

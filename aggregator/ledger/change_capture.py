@@ -8,13 +8,13 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Any, Protocol
 
-from fluffle.aggregator.ledger.weights_store import Store
+from fluffle.aggregator.ledger.weights_store import WeightsStore
 from fluffle.schemas import Tensors
 
 _READS = re.compile(r"\s*(SELECT|BEGIN|COMMIT|ROLLBACK|PRAGMA \w+\s*$)", re.I)
 
 
-class Recorder(sqlite3.Connection):
+class RecordingConnection(sqlite3.Connection):
     """A database connection that remembers the changes of the present transaction, so that they
     can be repeated on a copy.
 
@@ -42,7 +42,7 @@ class Recorder(sqlite3.Connection):
         return super().executemany(sql, times)
 
 
-class WatchedStore(Store):
+class WatchedStore(WeightsStore):
     """A store of weights files that remembers which files were written and deleted since the
     last transaction.
     """
@@ -53,19 +53,19 @@ class WatchedStore(Store):
         self.discarded: list[str] = []
 
     def write(self, kind: str, version: int, epoch: int, tensors: Tensors) -> str:
-        """Write weights to a new file, as ``Store`` does, and remember its name."""
+        """Write weights to a new file, as ``WeightsStore`` does, and remember its name."""
         name = super().write(kind, version, epoch, tensors)
         self.written[name] = self.folder / name
         return name
 
     def discard(self, name: str) -> None:
-        """Delete a file, as ``Store`` does, and remember its name."""
+        """Delete a file, as ``WeightsStore`` does, and remember its name."""
         super().discard(name)
         self.written.pop(name, None)
         self.discarded.append(name)
 
 
-class Replicates(Protocol):
+class Replicator(Protocol):
     """Copies a ledger's changes to other hosts."""
 
     store: WatchedStore
@@ -74,7 +74,7 @@ class Replicates(Protocol):
         """Check that this host still leads the run. Raises: StaleLeader."""
         ...
 
-    def record(self, db: Recorder) -> None:
+    def record(self, db: RecordingConnection) -> None:
         """Send the changes of this transaction to the other hosts. The ledger calls this method
         before COMMIT, and commits only after the method has returned.
 

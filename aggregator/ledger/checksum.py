@@ -45,7 +45,7 @@ def is_sealed(ledger: Path) -> bool:
     return ledger.with_name(SEAL).exists() and not _is_open(ledger)
 
 
-def changed(ledger: Path) -> str | None:
+def change_since_seal(ledger: Path) -> str | None:
     """If somebody has changed a ledger since an aggregator closed it, returns a description of the
     change; otherwise None.
     """
@@ -72,7 +72,7 @@ def break_seal(ledger: Path, durable: bool = True) -> LogState:
     Raises: DamagedLedger, OSError.
     """
     log = examine_log(ledger)
-    if (damage := log.damage or changed(ledger)) is not None:
+    if (damage := log.damage or change_since_seal(ledger)) is not None:
         raise DamagedLedger(ledger, damage)
     place = ledger.with_name(SEAL)
     if place.exists():

@@ -7,7 +7,7 @@ from contextlib import closing
 from pathlib import Path
 
 from fluffle.aggregator.ledger.checksum import break_seal, seal
-from fluffle.aggregator.ledger.disk import cannot_write
+from fluffle.aggregator.ledger.disk import write_error
 from fluffle.aggregator.ledger.reader import LEDGER
 
 #: SQLite's errors when it cannot write the copy. The run's own ledger is only read.
@@ -29,7 +29,7 @@ def copy_ledger(folder: Path, to: Path, shown: Path) -> None:
     except sqlite3.OperationalError as error:
         if error.sqlite_errorcode not in _NOT_WRITTEN:
             raise
-        raise cannot_write(shown, error) from error
+        raise write_error(shown, error) from error
     seal(to / LEDGER)
 
 

@@ -46,13 +46,13 @@ _TYPES = {
 _NUMBERS = (("updates", "metrics"), ("updates", "norms"), ("evaluations", "metrics"))
 
 
-def _best(text: str) -> None:
+def _check_best_record(text: str) -> None:
     version, file, _ = json.loads(text)
     if not (isinstance(version, int) and isinstance(file, str)):
         raise ValueError(text)
 
 
-def _list(text: str) -> None:
+def _check_json_list(text: str) -> None:
     if not isinstance(json.loads(text), list):
         raise ValueError(text)
 
@@ -71,13 +71,13 @@ _LATER: Mapping[str, Callable[[str], object]] = {
     "elapsed_s": float,
     "duplicates": int,
     "buffer_file": str,
-    "arithmetic": _list,
-    "best": _best,
+    "arithmetic": _check_json_list,
+    "best": _check_best_record,
 }
 
 
 @contextmanager
-def blamed(folder: Path) -> Iterator[None]:
+def diagnose_damage(folder: Path) -> Iterator[None]:
     """If an error occurs inside this context and the folder's ledger is damaged, raise another
     error, which names the damage.
 
@@ -87,7 +87,7 @@ def blamed(folder: Path) -> Iterator[None]:
     try:
         yield
     except (*STUMBLES, sqlite3.DatabaseError) as error:
-        if what := _is_to_blame(error) or _damage_in(folder):
+        if what := _damage_from_error(error) or _damage_in(folder):
             raise DamagedLedger(folder / LEDGER, what) from error
         raise
 
@@ -107,7 +107,7 @@ def is_torn(folder: Path) -> bool:
         return False
 
 
-def of_each(folders: Iterable[Path], read: Callable[[Path], T]) -> list[T]:
+def read_each_run(folders: Iterable[Path], read: Callable[[Path], T]) -> list[T]:
     """Call ``read`` for each run folder, and return the results. If a folder cannot be read, the
     reason is logged and the folder is left out.
 
@@ -127,7 +127,7 @@ def of_each(folders: Iterable[Path], read: Callable[[Path], T]) -> list[T]:
     return found
 
 
-def _is_to_blame(error: Exception) -> str | None:
+def _damage_from_error(error: Exception) -> str | None:
     """If the error itself proves the damage, returns a description of the damage; otherwise None.
     Every error of SQLite except "busy" proves damage. A stored message that cannot be decoded also
     proves damage.

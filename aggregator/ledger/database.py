@@ -11,9 +11,9 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from fluffle.aggregator.ledger.change_capture import Recorder, Replicates
+from fluffle.aggregator.ledger.change_capture import RecordingConnection, Replicator
 from fluffle.aggregator.ledger.checksum import break_seal, seal
-from fluffle.aggregator.ledger.disk import cannot_write, deleted, make_folder
+from fluffle.aggregator.ledger.disk import folder_deleted_error, make_folder, write_error
 from fluffle.aggregator.ledger.orphan_files import refuse_without_run
 from fluffle.aggregator.ledger.reader import LEDGER, DamagedLedger, LedgerReader, is_damage
 from fluffle.aggregator.ledger.schema import migrate, schema_of
@@ -38,7 +38,7 @@ class Database(LedgerReader):
         folder: Path,
         durable: bool = True,
         on_locked: Callable[[], None] | None = None,
-        replica: Replicates | None = None,
+        replica: Replicator | None = None,
     ) -> None:
         """durable: If False, records survive the end of the process, but not a loss of power.
         on_locked: Called repeatedly while another process has the ledger locked, for example a
@@ -58,7 +58,7 @@ class Database(LedgerReader):
             refuse_without_run(folder)
         self._refuse_damage()
         try:
-            kind = sqlite3.Connection if replica is None else Recorder
+            kind = sqlite3.Connection if replica is None else RecordingConnection
             self._db = sqlite3.connect(
                 folder / LEDGER,
                 isolation_level=None,
@@ -74,7 +74,7 @@ class Database(LedgerReader):
                 migrate(self._db, folder / LEDGER)
         except sqlite3.DatabaseError as error:
             if isinstance(error, sqlite3.OperationalError):
-                raise cannot_write(folder, error) from error
+                raise write_error(folder, error) from error
             raise UserError(f"{folder / LEDGER} is not a ledger: {error}") from error
 
     def close(self) -> None:
@@ -106,7 +106,7 @@ class Database(LedgerReader):
         SQLite would continue to write to the deleted file.
         """
         if not (self.folder / LEDGER).exists():
-            raise deleted(self.folder)
+            raise folder_deleted_error(self.folder)
 
     def check_lead(self) -> None:
         """Check that this aggregator still leads the run. Raises: StaleLeader if another
@@ -141,14 +141,14 @@ class Database(LedgerReader):
             if check:
                 self.check_lead()
             yield
-            if isinstance(self._db, Recorder) and self._replica is not None:
+            if isinstance(self._db, RecordingConnection) and self._replica is not None:
                 self._replica.record(self._db)
             self._when_unlocked("COMMIT")  # with a rollback journal, it waits for readers
         except BaseException as error:
             if self._db.in_transaction:
                 self._db.execute("ROLLBACK")
             if isinstance(error, sqlite3.OperationalError):
-                raise cannot_write(self.folder, error) from error
+                raise write_error(self.folder, error) from error
             if isinstance(error, sqlite3.Error) and is_damage(error):
                 raise DamagedLedger(self.folder / LEDGER, error) from error
             raise

@@ -30,20 +30,20 @@ def make_folder(folder: Path) -> None:
 
 
 @contextmanager
-def writing(folder: Path) -> Iterator[None]:
-    """If a file cannot be written inside this context, raise ``cannot_write``."""
+def explain_write_errors(folder: Path) -> Iterator[None]:
+    """If a file cannot be written inside this context, raise ``write_error``."""
     try:
         yield
     except (OSError, sqlite3.OperationalError) as error:
-        raise cannot_write(folder, error) from error
+        raise write_error(folder, error) from error
 
 
-def cannot_write(path: Path, error: Exception, action: str = "write to") -> UserError:
+def write_error(path: Path, error: Exception, action: str = "write to") -> UserError:
     """Returns the error that tells the user why a file could not be written or deleted, and names
     the remedy.
     """
     if isinstance(error, FileNotFoundError):
-        return deleted(path)
+        return folder_deleted_error(path)
     why = error.strerror if isinstance(error, OSError) and error.strerror else str(error)
     return UserError(
         f"cannot {action} {path}: {why}. Nothing is lost: {_what_to_do(error)}, then run the "
@@ -51,14 +51,14 @@ def cannot_write(path: Path, error: Exception, action: str = "write to") -> User
     )
 
 
-def deleted(folder: Path) -> UserError:
+def folder_deleted_error(folder: Path) -> UserError:
     """Returns the error for the user if somebody has deleted the run folder."""
     return UserError(
         f"{folder} was deleted during the run, so the run has ended. Start the run again."
     )
 
 
-def is_of_the_disk(error: OSError) -> bool:
+def is_disk_error(error: OSError) -> bool:
     """Returns whether the disk caused this error. False if, for example, the network or a wrong
     path caused it.
     """

@@ -13,14 +13,14 @@ from fluffle.aggregator.ledger.reader import LEDGER, LedgerReader
 from fluffle.aggregator.strategies.methods.balanced.strategy import CACHE_MB, BalancedParameters
 from fluffle.plugins.code_files import hashes_of
 from fluffle.schemas import Experiment, UserError
-from fluffle.schemas.earlier import began_earlier
+from fluffle.schemas.earlier import is_legacy_record
 from fluffle.schemas.metadata.provenance import (
     FIRST_RELEASE,
     SECOND_RELEASE,
     DataDescription,
-    Stage,
+    ProvenanceStage,
 )
-from fluffle.schemas.tables.aggregation import DEADLINE_S, AggregationTable, keys_of
+from fluffle.schemas.tables.aggregation import DEADLINE_S, AggregationTable, strategy_table
 from fluffle.schemas.tables.device_tables import is_path
 
 _log = logging.getLogger(__name__)
@@ -41,7 +41,7 @@ def aggregation_as_begun(
     if table.deadline_s is None and before.deadline_s == DEADLINE_S:
         table = table.model_copy(update={"deadline_s": DEADLINE_S})
     if before.strategy in _EARLIER_DEFAULTS and _names_no_strategy(experiment):
-        earlier = keys_of(before.strategy)
+        earlier = strategy_table(before.strategy)
         keys = table.model_dump(exclude_unset=True, include=set(earlier.model_fields))
         return earlier.model_validate({**keys, "strategy": before.strategy})
     if before.strategy != table.strategy:
@@ -98,14 +98,16 @@ def repeats_earlier_run(folder: Path) -> bool:
     """Returns whether a new run repeats a simulation that a release before 0.3.0 has begun."""
     for file in folder.glob(f"{RECORDED}/*/{LEDGER}"):
         with closing(LedgerReader(file.parent)) as stopped:
-            return began_earlier(stopped.meta)
+            return is_legacy_record(stopped.meta)
     return False
 
 
-def unrecorded_stage(folder: Path, code: Path, meta: dict[str, str]) -> Stage:
+def unrecorded_stage(folder: Path, code: Path, meta: dict[str, str]) -> ProvenanceStage:
     """0.1.0 and 0.2.0 stored no stages, but copies of strategies, selections and triggers."""
     copies = {file.name: file.read_bytes() for file in sorted(code.glob("*.py"))}
-    return Stage(code=hashes_of(copies), data=DataDescription(read_as=_release(folder, meta)))
+    return ProvenanceStage(
+        code=hashes_of(copies), data=DataDescription(read_as=_release(folder, meta))
+    )
 
 
 def _release(folder: Path, meta: dict[str, str]) -> str | None:
@@ -162,7 +164,7 @@ def refuse_preview_noise(meta: Mapping[str, str]) -> None:
         )
 
 
-def with_split_rules(stage: Stage) -> Stage:
+def with_split_rules(stage: ProvenanceStage) -> ProvenanceStage:
     """Releases up to 0.5.0 had the rules 1, and did not store this."""
     data = stage.data.model_copy(update={"split_rules": stage.data.split_rules or 1})
     return stage.model_copy(update={"data": data})

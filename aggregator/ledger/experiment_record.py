@@ -4,7 +4,7 @@ environment.
 ``experiment.toml`` has every setting, defaults included. ``environment.json`` has the versions
 of packages on the machine that led the run, and the place of the data, with a new entry after each
 change. Each entry also lists the devices on which workers trained. The ledger records the machine's
-``arithmetic``.
+``numeric_platform``.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ import numpy as np
 from fluffle.base.durable_files import replace_file
 from fluffle.base.toml_text import to_toml
 from fluffle.schemas import Experiment
-from fluffle.schemas.tables.device_tables import HARDWARE_COLUMNS, TRACE_COLUMNS, rows_of
+from fluffle.schemas.tables.device_tables import HARDWARE_COLUMNS, TRACE_COLUMNS, parse_rows
 
 EXPERIMENT = "experiment.toml"
 ENVIRONMENT = "environment.json"
@@ -69,7 +69,7 @@ def write_record(folder: Path, experiment: Experiment, data: Path | None = None)
     devices = document.get("devices") or {}
     for key, (name, columns) in TABLES.items():
         if key in devices:
-            rows = [",".join(map(str, row)) for row in rows_of(devices[key])]
+            rows = [",".join(map(str, row)) for row in parse_rows(devices[key])]
             replace_file(folder / name, "\n".join([",".join(columns), *rows]) + "\n")
             devices[key] = name
     head = (
@@ -96,7 +96,7 @@ def record_device(folder: Path, device: str) -> None:
             _write_environments(folder, known)
 
 
-def trained_on(folder: Path) -> list[str]:
+def training_devices(folder: Path) -> list[str]:
     """Returns the devices that the run's workers have named, such as "CPU"."""
     return _devices_in(read_environments(folder))
 
@@ -133,7 +133,7 @@ def data_of(folder: Path) -> Path | None:
     return Path(place) if isinstance(place, str) else None
 
 
-def arithmetic() -> str:
+def numeric_platform() -> str:
     """Returns the system, the processor family, NumPy's version, and the vector instructions that
     NumPy uses. If any of these differ, the same updates may make a version with slightly different
     bytes, because numbers may be rounded differently.

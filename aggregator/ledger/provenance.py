@@ -24,12 +24,12 @@ from fluffle.aggregator.run_context import RunContext
 from fluffle.base.durable_files import make_folders, replace_file
 from fluffle.base.errors import printable
 from fluffle.base.logs import warn
-from fluffle.plugins.captured_globals import surroundings_of
+from fluffle.plugins.captured_globals import hash_used_globals
 from fluffle.plugins.code_files import CodeFiles, code_sha256, files_of, hashes_of
-from fluffle.plugins.normalised_code import plain
+from fluffle.plugins.normalised_code import normalise_code
 from fluffle.plugins.user_code import is_custom
 from fluffle.schemas import Experiment, UserError
-from fluffle.schemas.metadata.provenance import SPLIT_RULES, Stage
+from fluffle.schemas.metadata.provenance import SPLIT_RULES, ProvenanceStage
 
 _log = logging.getLogger(__name__)
 
@@ -39,7 +39,7 @@ ARCHITECTURE = "architecture.json"
 FILES = (PROVENANCE, CODE, ARCHITECTURE)
 #: How the user continues in spite of a change.
 ACCEPT = "--accept-changes (in Python: accept_changes=True)"
-_STAGES = TypeAdapter(list[Stage])
+_STAGES = TypeAdapter(list[ProvenanceStage])
 
 
 def named_classes(experiment: Experiment) -> list[str]:
@@ -74,7 +74,7 @@ def _flower_modules(experiment: Experiment) -> list[str]:
     return []
 
 
-def stages_of(folder: Path, meta: dict[str, str]) -> list[Stage]:
+def stages_of(folder: Path, meta: dict[str, str]) -> list[ProvenanceStage]:
     """Returns the stages of the run in this folder, the newest last. The list is empty if nothing
     has been trained there. meta: the facts in the run's ledger.
     """
@@ -90,7 +90,7 @@ def stages_of(folder: Path, meta: dict[str, str]) -> list[Stage]:
     return [unrecorded_stage(folder, folder / CODE, meta)]
 
 
-def changed_file(stage: Stage, files: CodeFiles) -> str | None:
+def changed_file(stage: ProvenanceStage, files: CodeFiles) -> str | None:
     """Returns the name of a file's copy if the file differs from it; otherwise None."""
     for name, digest in hashes_of(files).items():
         # Earlier releases stored a file without its folder.
@@ -108,7 +108,7 @@ def _as_stored(files: CodeFiles, folder: Path) -> CodeFiles:
         for copy in (folder / CODE / PurePosixPath(name).name, folder / CODE / name):
             with suppress(OSError):
                 stored = copy.read_bytes()
-                if stored == content or plain(stored) == plain(content):
+                if stored == content or normalise_code(stored) == normalise_code(content):
                     found[name] = stored
     return found
 
@@ -129,7 +129,7 @@ def code_change(
     return None
 
 
-def change_of(run: RunContext, meta: dict[str, str]) -> str | None:
+def describe_change(run: RunContext, meta: dict[str, str]) -> str | None:
     """If the code or the data differ from those of the run in the folder, returns a text that says
     so, and how to undo the change.
     """
@@ -156,22 +156,22 @@ def check_unchanged(run: RunContext, meta: dict[str, str], version: int) -> bool
 
     version: the run's newest. A run that failed before version 1 has no results to mix.
     """
-    change = change_of(run, meta)
+    change = describe_change(run, meta)
     if change is not None and version > 0 and not run.accept_changes:
         raise UserError(
             f"{change}, or choose another --out. To continue with the change, add {ACCEPT}."
         )
     if change is None and version > 0:
-        warn_of_surroundings([run])
+        warn_if_globals_differ([run])
     return change is not None
 
 
-def warn_of_surroundings(runs: Iterable[RunContext]) -> None:
+def warn_if_globals_differ(runs: Iterable[RunContext]) -> None:
     """Warn of the first run whose classes now name other constants or functions. It is not refused,
     because the change may have no effect.
     """
     for run in runs:
-        now = surroundings_of(named_classes(run.experiment))
+        now = hash_used_globals(named_classes(run.experiment))
         for stage in stages_of(run.folder, {})[-1:] if now else ():
             if changed := [n for n, old in stage.surroundings.items() if now.get(n, old) != old]:
                 warn(
@@ -182,7 +182,7 @@ def warn_of_surroundings(runs: Iterable[RunContext]) -> None:
                 return
 
 
-def write_provenance(run: RunContext, stages: list[Stage], version: int) -> None:
+def write_provenance(run: RunContext, stages: list[ProvenanceStage], version: int) -> None:
     """Store the present code and data as the run's newest stage, unless they are stored already.
 
     stages: those that the run had before this start. version: its newest version. Raises: OSError.
@@ -191,17 +191,17 @@ def write_provenance(run: RunContext, stages: list[Stage], version: int) -> None
     description = run.description
     if stages and not (description.files or description.parts):
         description = stages[-1].data  # an aggregator alone does not see the data
-    stage = Stage(
+    stage = ProvenanceStage(
         since_version=max(version, 0),
         code_folder=str(run.code.resolve()),
         code=hashes_of(files),
         code_sha256=code_sha256(files),
-        surroundings=surroundings_of(named_classes(run.experiment)),
+        surroundings=hash_used_globals(named_classes(run.experiment)),
         data=description.model_copy(update={"split_rules": description.split_rules or SPLIT_RULES}),
         trial=run.trial,
         onednn=stages[-1].onednn if stages else run.onednn,
     )
-    stages = _followed_by(stages, stage, files, version) if stages else [stage]
+    stages = _append_stage(stages, stage, files, version) if stages else [stage]
     durable = run.clock == "real"
     for name, content in files.items():
         _store_copy(run.folder / CODE, name, content, len(stages) - 1, durable)
@@ -213,7 +213,9 @@ def write_provenance(run: RunContext, stages: list[Stage], version: int) -> None
     replace_file(run.folder / PROVENANCE, json.dumps(entries, indent=1) + "\n", durable)
 
 
-def _followed_by(stages: list[Stage], stage: Stage, files: CodeFiles, version: int) -> list[Stage]:
+def _append_stage(
+    stages: list[ProvenanceStage], stage: ProvenanceStage, files: CodeFiles, version: int
+) -> list[ProvenanceStage]:
     """Returns the stages of a run that continues with this stage. If nothing has changed, the last
     stage continues.
     """

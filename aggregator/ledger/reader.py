@@ -13,7 +13,7 @@ from typing import Any
 
 from pydantic import ValidationError
 
-from fluffle.aggregator.coordinator.effects import Checkpoint, UpdateRecord
+from fluffle.aggregator.coordinator.effects import ResumeState, UpdateRecord
 from fluffle.aggregator.coordinator.outliers import FIRSTS, VERSIONS
 from fluffle.aggregator.coordinator.site_metric_means import REMEMBERED
 from fluffle.aggregator.ledger.client_states import StateKey, state_file, state_files
@@ -28,14 +28,14 @@ from fluffle.aggregator.ledger.site_results import (
 )
 from fluffle.aggregator.ledger.strategy_cache import OPEN, read_entries
 from fluffle.aggregator.ledger.update_records import (
-    buffered_folds,
-    first_folds,
+    buffered_records,
+    first_records,
     optional_facts,
-    version_folds,
+    version_records,
 )
 from fluffle.aggregator.ledger.wal_check import examine_log
-from fluffle.aggregator.ledger.weights_store import Store
-from fluffle.aggregator.strategies.methods.balanced.strategy import remembers, without_sites
+from fluffle.aggregator.ledger.weights_store import WeightsStore
+from fluffle.aggregator.strategies.methods.balanced.strategy import has_delta_cache, without_sites
 from fluffle.schemas import ClientUpdate, Experiment, Tensors, UserError, decode
 from fluffle.schemas.messages import state_name
 
@@ -82,7 +82,7 @@ class LedgerReader:
         if not (folder / LEDGER).is_file():
             raise NoRun(f"{folder} is not a run folder: it has no {LEDGER}")
         self.folder = folder
-        self.store = Store(folder)
+        self.store = WeightsStore(folder)
         try:
             self._db = _migrated(_open(folder / LEDGER), folder / LEDGER)
             begun = self._db.execute("SELECT 1 FROM meta WHERE key = 'run_id'").fetchone()
@@ -268,11 +268,11 @@ class LedgerReader:
         rows = self.query("SELECT file FROM cache WHERE entry GLOB ? ORDER BY entry", f"{OPEN}*")
         return [name for (name,) in rows]
 
-    def load(self) -> Checkpoint:
+    def load(self) -> ResumeState:
         """Returns the state from which the run continues."""
         meta = self.meta
         first = first_comparable(self._db)
-        checkpoint = Checkpoint(
+        checkpoint = ResumeState(
             turn=int(meta.get("turn", 0)),
             elapsed_s=float(meta.get("elapsed_s", 0)),
             unheard=self.heard(None),
@@ -287,7 +287,7 @@ class LedgerReader:
             return checkpoint
         ((checkpoint.version, file),) = rows
         checkpoint.state = self.store.read(file)
-        on_disk = remembers(checkpoint.state)
+        on_disk = has_delta_cache(checkpoint.state)
         checkpoint.state |= read_entries(
             self.store, self.cache_files(), checkpoint.version, on_disk
         )
@@ -298,10 +298,10 @@ class LedgerReader:
         gone = self.departures().get(checkpoint.version, ())
         checkpoint.state = without_sites(checkpoint.state, gone)
         checkpoint.updates = self.count("updates WHERE disposition = 'counted' AND version > 0")
-        checkpoint.buffered = buffered_folds(self._db)
+        checkpoint.buffered = buffered_records(self._db)
         recent = range(max(1, checkpoint.version - VERSIONS + 1), checkpoint.version + 1)
-        checkpoint.recent = [version_folds(self._db, version) for version in recent]
-        checkpoint.firsts = first_folds(self._db, FIRSTS)
+        checkpoint.recent = [version_records(self._db, version) for version in recent]
+        checkpoint.firsts = first_records(self._db, FIRSTS)
         for (body,) in self.query("SELECT body FROM waiting ORDER BY rowid"):
             update = decode(body)
             assert isinstance(update, ClientUpdate)
@@ -337,7 +337,7 @@ class LedgerReader:
         memory at a time.
         """
         for version in range(1, self.latest_version() + 1):
-            yield version, version_folds(self._db, version)
+            yield version, version_records(self._db, version)
 
     def optional_facts(self) -> dict[str, dict[str, Any]]:
         """Returns the optional facts of the updates that have some, by update id."""

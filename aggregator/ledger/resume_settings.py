@@ -53,7 +53,9 @@ def difference_of(began: Experiment, given: Experiment) -> str | None:
     return None
 
 
-def as_begun(experiment: Experiment, stored: Experiment, is_earlier: bool = False) -> Experiment:
+def with_original_defaults(
+    experiment: Experiment, stored: Experiment, is_earlier: bool = False
+) -> Experiment:
     """Returns the experiment with the defaults that applied when its run began. A later release may
     have changed these defaults. ``stored``: the experiment in the run's ledger.
     ``is_earlier``: whether a release before 0.3.0 began the run.

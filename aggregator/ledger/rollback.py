@@ -18,14 +18,14 @@ from pydantic import BaseModel, ValidationError
 
 from fluffle.aggregator.ledger.facts.sites import first_versions
 from fluffle.aggregator.ledger.reader import LedgerReader
-from fluffle.aggregator.ledger.weights_store import Store
+from fluffle.aggregator.ledger.weights_store import WeightsStore
 from fluffle.aggregator.run_context import RunContext
 from fluffle.aggregator.strategies.base import model_of
 from fluffle.base.durable_files import make_folders, replace_file
 from fluffle.base.errors import printable
-from fluffle.base.output_files import trying_to
+from fluffle.base.output_files import explain_os_errors
 from fluffle.schemas import Tensors, UserError
-from fluffle.schemas.tables.columns import Columns, as_text, from_text
+from fluffle.schemas.tables.columns import Columns, columns_from_json, columns_to_json
 from fluffle.schemas.tensors import model_groups
 
 _log = logging.getLogger(__name__)
@@ -36,7 +36,7 @@ _COLUMNS = "columns.json"
 _ORIGIN = "origin.json"
 
 
-class Origin(BaseModel):
+class RollbackSource(BaseModel):
     """The version with which a new run begins."""
 
     run_id: str
@@ -65,30 +65,30 @@ def kept_versions(ledger: LedgerReader) -> list[int]:
     return [version for version, file in rows if file in there]
 
 
-def prepare(ledger: LedgerReader, version: int, before_sites: list[str], to: Path) -> None:
+def prepare_rollback(ledger: LedgerReader, version: int, before_sites: list[str], to: Path) -> None:
     """Store a version of this run in the new folder ``to``."""
     weights = model_groups(model_of(ledger.store.read(ledger.file_of(version))))
-    with trying_to(f"write {to}"):
+    with explain_os_errors(f"write {to}"):
         if to.exists() and any(to.iterdir()):
             raise UserError(f"--out {to} is not empty. Choose a new folder.")
         make_folders(to / ROLLBACK)
-        file = Store(to / ROLLBACK).write("model", version, 0, weights)
-        origin = Origin(
+        file = WeightsStore(to / ROLLBACK).write("model", version, 0, weights)
+        origin = RollbackSource(
             run_id=ledger.meta["run_id"], version=version, before_sites=before_sites, file=file
         )
         if columns := ledger.experiment.task.columns:
-            replace_file(to / ROLLBACK / _COLUMNS, as_text(columns))
+            replace_file(to / ROLLBACK / _COLUMNS, columns_to_json(columns))
         replace_file(to / ROLLBACK / _ORIGIN, origin.model_dump_json(indent=1) + "\n")
 
 
-def origin_of(folder: Path) -> Origin | None:
+def origin_of(folder: Path) -> RollbackSource | None:
     """Returns the version with which the run in this folder begins; None if the folder is not from
     a rollback.
     """
     if not (folder / ROLLBACK).exists():
         return None
     try:
-        return Origin.model_validate_json((folder / ROLLBACK / _ORIGIN).read_bytes())
+        return RollbackSource.model_validate_json((folder / ROLLBACK / _ORIGIN).read_bytes())
     except (OSError, ValidationError):
         raise UserError(
             f"{folder / ROLLBACK / _ORIGIN} is missing or damaged. Run fluffle rollback again, "
@@ -100,7 +100,7 @@ def first_columns(folder: Path) -> Columns:
     """Returns the columns with the scales that a rollback's weights expect."""
     file = folder / ROLLBACK / _COLUMNS
     try:
-        return from_text(file.read_bytes()) if file.exists() else ()
+        return columns_from_json(file.read_bytes()) if file.exists() else ()
     except (OSError, ValidationError):
         raise UserError(f"{file} is damaged. Run fluffle rollback again.") from None
 
@@ -123,4 +123,4 @@ def first_weights(run: RunContext) -> Tensors | None:
             f"{site} takes part again. If its data are not corrected yet, remove it from "
             "participation.residents."
         )
-    return Store(run.folder / ROLLBACK).read(origin.file)
+    return WeightsStore(run.folder / ROLLBACK).read(origin.file)

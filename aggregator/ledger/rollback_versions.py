@@ -20,20 +20,20 @@ _REPLICATED_BYTES = 512 * MIB
 _OTHER_FILES = 12
 
 
-def keeps_older(experiment: Experiment) -> bool:
+def keeps_older_versions(experiment: Experiment) -> bool:
     """Returns whether a run keeps older versions."""
     asked = experiment.aggregation.keep_older
     return bool(experiment.residents) if asked is None else asked
 
 
-def most_older(experiment: Experiment) -> int:
+def max_older_versions(experiment: Experiment) -> int:
     """Returns about how many older versions a run keeps at its end."""
-    if not keeps_older(experiment):
+    if not keeps_older_versions(experiment):
         return 0
     return experiment.experiment.versions.bit_length() + min(JOINS, len(experiment.residents))
 
 
-def spaced(newest: int) -> list[int]:
+def log_spaced_versions(newest: int) -> list[int]:
     """Returns the two newest multiples of each power of two, the oldest first.
 
     If a version is left out, it is also left out for every larger ``newest``.
@@ -46,7 +46,7 @@ def spaced(newest: int) -> list[int]:
     return sorted(found)
 
 
-class OlderVersions:
+class RollbackVersions:
     """The older versions of one run. Each call reads only the updates of new versions."""
 
     def __init__(self, ledger: LedgerReader, replicated: bool) -> None:
@@ -61,7 +61,7 @@ class OlderVersions:
         self._first_versions = first_versions(ledger, self._read_until) | self._first_versions
         self._read_until = newest
         before_joins = sorted({first - 1 for first in self._first_versions.values()}, reverse=True)
-        versions = list(dict.fromkeys([*before_joins[:JOINS], *spaced(newest)]))
+        versions = list(dict.fromkeys([*before_joins[:JOINS], *log_spaced_versions(newest)]))
         if self._replicated:
             size = (ledger.store.folder / ledger.file_of(newest)).stat().st_size
             versions = versions[: max(0, _REPLICATED_BYTES // size - _OTHER_FILES)]

@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from fluffle.aggregator.ledger.schema import has_table
 from fluffle.schemas import Evaluation
-from fluffle.schemas.metrics.site_metrics import MEAN, is_mean, yardstick_of
+from fluffle.schemas.metrics.site_metrics import MEAN, evaluation_set_name, is_mean
 from fluffle.schemas.wire.auc_bins import AucBins
 
 _TABLE = (
@@ -86,7 +86,7 @@ def results_of(db: sqlite3.Connection, site: str, most: int, until: int) -> list
 def newest_yardstick(db: sqlite3.Connection) -> str:
     """Returns the yardstick of the evaluation that was recorded last; "" without evaluations."""
     row = db.execute("SELECT worker FROM evaluations ORDER BY rowid DESC LIMIT 1").fetchone()
-    return yardstick_of(row[0]) if row else ""
+    return evaluation_set_name(row[0]) if row else ""
 
 
 def first_comparable(db: sqlite3.Connection) -> int:

@@ -8,15 +8,15 @@ from pathlib import Path
 
 from fluffle.aggregator.ledger.database import Database
 from fluffle.aggregator.ledger.earlier import repeats_earlier_run
-from fluffle.aggregator.ledger.experiment_record import arithmetic
+from fluffle.aggregator.ledger.experiment_record import numeric_platform
 from fluffle.aggregator.ledger.facts.epsilon import new_secrets
 from fluffle.aggregator.ledger.orphan_files import refuse_newer, refuse_without_run
 from fluffle.aggregator.ledger.provenance import check_unchanged
-from fluffle.aggregator.ledger.resume_settings import as_begun, difference_of
+from fluffle.aggregator.ledger.resume_settings import difference_of, with_original_defaults
 from fluffle.aggregator.ledger.weights_store import StaleLeader
 from fluffle.aggregator.run_context import RunContext
 from fluffle.schemas import Experiment, UserError
-from fluffle.schemas.earlier import BEGUN, began_earlier
+from fluffle.schemas.earlier import BEGUN, is_legacy_record
 
 
 class RunEntry(Database):
@@ -30,7 +30,7 @@ class RunEntry(Database):
         stored = self._stored_experiment()
         if stored is None:
             return experiment
-        return as_begun(experiment, stored, began_earlier(self.meta))
+        return with_original_defaults(experiment, stored, is_legacy_record(self.meta))
 
     def check_continues(self, run: RunContext) -> bool:
         """Check that the folder's run, if there is one, has the same experiment, code and data.
@@ -106,8 +106,8 @@ class RunEntry(Database):
                 # changes. Therefore the folder no longer has a position in the log.
                 self._db.execute("DELETE FROM meta WHERE key = 'log'")
             known = json.loads(self.meta.get("arithmetic", "[]"))
-            if arithmetic() not in known:
-                self._set(arithmetic=json.dumps([*known, arithmetic()]))
+            if numeric_platform() not in known:
+                self._set(arithmetic=json.dumps([*known, numeric_platform()]))
             if newer_than is not None and newer_than >= int(self.meta["run_started"]):
                 self._set(run_started=newer_than + 1)
         self._entered = None

@@ -12,11 +12,11 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from fluffle.aggregator.ledger.weights_store import Store
-from fluffle.aggregator.mapped_tensors import have_read, is_large, is_mapped
+from fluffle.aggregator.ledger.weights_store import WeightsStore
+from fluffle.aggregator.mapped_tensors import is_large, is_mapped, release_pages
 from fluffle.aggregator.strategies.base import State
 from fluffle.aggregator.strategies.methods.balanced.cache_entries import NEW
-from fluffle.aggregator.strategies.methods.balanced.strategy import remembers
+from fluffle.aggregator.strategies.methods.balanced.strategy import has_delta_cache
 from fluffle.schemas import Tensors, UserError
 from fluffle.schemas.tensors import Array
 
@@ -30,7 +30,7 @@ class CacheFiles:
     already contain.
     """
 
-    def __init__(self, store: Store) -> None:
+    def __init__(self, store: WeightsStore) -> None:
         self._store = store
         self._written: dict[str, Tensors] = {}
 
@@ -49,8 +49,8 @@ class CacheFiles:
             if any(before.get(key) is not array for key, array in tensors.items()):
                 kind = f"cache_{entry}".replace("/", "_")
                 files[entry] = self._store.write(kind, version, epoch, tensors)
-                have_read(tensors.values())
-                if remembers(state) and is_large(tensors):
+                release_pages(tensors.values())
+                if has_delta_cache(state) and is_large(tensors):
                     entries[entry] = self._store.mapped(files[entry]) or tensors
                     state |= entries[entry]
                 self._written[entry] = entries[entry]
@@ -66,7 +66,7 @@ def has_own_file(key: str, array: Array) -> bool:
     return key.startswith(NEW) and is_mapped(array)
 
 
-def read_entries(store: Store, names: Iterable[str], version: int, on_disk: bool) -> State:
+def read_entries(store: WeightsStore, names: Iterable[str], version: int, on_disk: bool) -> State:
     """Returns the clients' arrays from these files, read-only. on_disk: whether large ones stay in
     their files.
     """

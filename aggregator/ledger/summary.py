@@ -9,19 +9,19 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
-from fluffle.aggregator.ledger.experiment_record import trained_on
+from fluffle.aggregator.ledger.experiment_record import training_devices
 from fluffle.aggregator.ledger.facts import totals
 from fluffle.aggregator.ledger.facts.absent_clients import absent_clients
 from fluffle.aggregator.ledger.facts.epsilon import privacy_of
 from fluffle.aggregator.ledger.facts.failed_clients import failed_clients
 from fluffle.aggregator.ledger.facts.lost_states import lost_states
-from fluffle.aggregator.ledger.facts.personal_models import personal
+from fluffle.aggregator.ledger.facts.personal_models import summarise_own_models
 from fluffle.aggregator.ledger.facts.quality_decline import decline_of
 from fluffle.aggregator.ledger.facts.unusual_norms import is_unchanged, long_updates
 from fluffle.aggregator.ledger.facts.version_sizes import small_versions
 from fluffle.aggregator.ledger.facts.weight_imbalance import imbalance_of
 from fluffle.aggregator.ledger.reader import LedgerReader
-from fluffle.aggregator.ledger.view import facts, measured_on
+from fluffle.aggregator.ledger.view import measured_on, read_run_facts
 from fluffle.aggregator.ledger.writer import Ledger
 from fluffle.schemas import Experiment, UserError
 
@@ -37,7 +37,7 @@ def summarise(ledger: LedgerReader) -> dict[str, Any]:
     share of the slots' time that was used for training. It includes the trainings of all updates
     that arrived.
     """
-    now = facts(ledger)
+    now = read_run_facts(ledger)
     newest = ledger.query(
         "SELECT weights_sha256, elapsed_s - (SELECT elapsed_s FROM versions WHERE version = 0)"
         " FROM versions ORDER BY version DESC LIMIT 1"
@@ -75,7 +75,7 @@ def summarise(ledger: LedgerReader) -> dict[str, Any]:
         "best_by": now.experiment.experiment.best_by,
         "measured_on": measured_on(ledger, now),
         "by_client": now.by_client or None,
-        "personal": personal(ledger, now.own_models),
+        "personal": summarise_own_models(ledger, now.own_models),
         "keeps_weights": now.experiment.keeps_weights,
         "evaluated_version": now.evaluated_version,
         "decline": asdict(decline) if decline else None,
@@ -83,7 +83,7 @@ def summarise(ledger: LedgerReader) -> dict[str, Any]:
         "virtual_s": elapsed_s if now.virtual else None,
         "updates_per_s": round(now.counted / since_first_s, 3) if since_first_s else None,
         "train_fraction": None if fraction is None else round(fraction, 4),
-        "trained_on": trained_on(ledger.folder),
+        "trained_on": training_devices(ledger.folder),
         "weights_sha256": sha,
         "bytes_up": now.bytes_up,
         "bytes_down": now.bytes_down,
@@ -95,14 +95,14 @@ def summarise(ledger: LedgerReader) -> dict[str, Any]:
     }
 
 
-def not_begun() -> dict[str, Any]:
+def empty_summary() -> dict[str, Any]:
     """Returns a summary for a run that was stopped before it had any version."""
     with TemporaryDirectory() as folder, closing(Ledger(Path(folder), durable=False)) as ledger:
         ledger.open_run(Experiment(), "", 0)
         return {**summarise(ledger), "run_id": None, "status": "stopped"}
 
 
-def kept_summary(folder: Path) -> dict[str, Any] | None:
+def stored_summary(folder: Path) -> dict[str, Any] | None:
     """If the run used the virtual clock, returns the summary that was stored at the run's end.
     Returns None if no summary was stored.
 

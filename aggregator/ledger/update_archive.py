@@ -15,8 +15,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import BinaryIO, NamedTuple
 
-from fluffle.aggregator.ledger.disk import writing
-from fluffle.base.checkpoint_fields import saved
+from fluffle.aggregator.ledger.disk import explain_write_errors
+from fluffle.base.checkpoint_fields import saved_fields
 from fluffle.base.durable_files import sync, sync_folder
 from fluffle.base.sizes import MIB
 from fluffle.schemas.codec import Buffer
@@ -27,7 +27,7 @@ UPDATES = "updates"
 SEGMENT_BYTES = 256 * MIB
 
 
-class Place(NamedTuple):
+class ArchiveLocation(NamedTuple):
     """The place of an update in the archive, and the hash of the update's bytes."""
 
     segment: str
@@ -41,7 +41,7 @@ class Archive:
     writes its own files. Raises: UserError if the disk is full.
     """
 
-    SAVED = saved("_places")
+    SAVED = saved_fields("_places")
 
     def __init__(self, folder: Path, epoch: int, durable: bool = True) -> None:
         self._folder = folder / UPDATES
@@ -50,25 +50,27 @@ class Archive:
         self._file: BinaryIO | None = None
         self._segments = 0
         self._size = 0
-        self._places: dict[str, Place] = {}
+        self._places: dict[str, ArchiveLocation] = {}
 
     def add(self, update_id: str, body: Buffer) -> None:
         """Append an update to the open file. The update survives a loss of power only after a call
         of ``sync``.
         """
-        with writing(self._folder):
+        with explain_write_errors(self._folder):
             file = self._file or self._begin()
             file.write(body)
         digest = hashlib.sha256(body).hexdigest()
-        self._places[update_id] = Place(Path(file.name).name, self._size, len(body), digest)
+        self._places[update_id] = ArchiveLocation(
+            Path(file.name).name, self._size, len(body), digest
+        )
         self._size += len(body)
 
-    def sync(self) -> dict[str, Place]:
+    def sync(self) -> dict[str, ArchiveLocation]:
         """Make sure that all updates since the last call survive a loss of power. Returns the place
         of each update, by update id.
         """
         if self._file is not None:
-            with writing(self._folder):
+            with explain_write_errors(self._folder):
                 self._file.flush()
                 if self._durable:
                     sync(self._file.fileno())
@@ -81,7 +83,7 @@ class Archive:
     def flush(self) -> None:
         """Hand all updates to the operating system."""
         if self._file is not None:
-            with writing(self._folder):
+            with explain_write_errors(self._folder):
                 self._file.flush()
 
     def close(self) -> None:
@@ -105,7 +107,7 @@ class Archive:
         return self._file
 
 
-def read_kept(folder: Path, place: Place) -> bytes | None:
+def read_archived_update(folder: Path, place: ArchiveLocation) -> bytes | None:
     """Returns the update that is stored at this place. Returns None if the bytes are missing or
     have changed.
     """

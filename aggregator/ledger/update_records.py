@@ -28,7 +28,7 @@ _OPTIONAL_TABLE = (
 )
 
 
-def insert_folds(
+def insert_records(
     db: sqlite3.Connection, records: Sequence[UpdateRecord], position: int, sizes: Mapping[str, int]
 ) -> None:
     """Record updates that are in the open buffer. position: the place of the first of these updates
@@ -63,18 +63,18 @@ def optional_facts(db: sqlite3.Connection) -> dict[str, dict[str, Any]]:
     return {update_id: update_facts.from_json(text) for update_id, text in rows}
 
 
-def buffered_folds(db: sqlite3.Connection) -> list[UpdateRecord]:
+def buffered_records(db: sqlite3.Connection) -> list[UpdateRecord]:
     """Returns the updates in the open buffer, in the order of arrival."""
     return _select(db, "disposition = 'buffered' ORDER BY position")
 
 
-def version_folds(db: sqlite3.Connection, version: int) -> list[UpdateRecord]:
+def version_records(db: sqlite3.Connection, version: int) -> list[UpdateRecord]:
     """Returns the updates of one version, in the order of arrival."""
     where = "disposition = 'counted' AND version = ? AND turn > 0 ORDER BY position"
     return _select(db, where, version)
 
 
-def first_folds(db: sqlite3.Connection, clients: int) -> list[UpdateRecord]:
+def first_records(db: sqlite3.Connection, clients: int) -> list[UpdateRecord]:
     """Returns the first update of each of the first clients. Clients of one version are in the
     order of their numbers.
     """

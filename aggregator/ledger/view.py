@@ -1,7 +1,7 @@
 """Reads the facts about a run, for all code that shows such facts.
 
-``opened`` opens a run folder, ``facts`` reads the run. Summaries, commands, the live page and
-metrics only format these facts.
+``open_ledger`` opens a run folder, ``read_run_facts`` reads the run. Summaries, commands, the live
+page and metrics only format these facts.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from statistics import median
 from typing import Any, Literal, NamedTuple
 
 from fluffle.aggregator.ledger.checksum import is_sealed
-from fluffle.aggregator.ledger.corruption_checks import blamed
+from fluffle.aggregator.ledger.corruption_checks import diagnose_damage
 from fluffle.aggregator.ledger.facts import totals
 from fluffle.aggregator.ledger.facts.personal_models import (
     UNTOLD,
@@ -44,7 +44,7 @@ _PACE = 20
 
 
 @dataclass(frozen=True)
-class Facts:
+class RunFacts:
     """The state of a run at one moment. Updates count as soon as they are recorded, even if they
     are not in a version yet.
     """
@@ -128,7 +128,7 @@ class Facts:
 
 
 @dataclass
-class Work:
+class WorkerTotals:
     """The work of one worker: its updates, and how long it trained."""
 
     updates: int = 0
@@ -138,7 +138,7 @@ class Work:
     made_at: float | None = None
 
 
-class Made(NamedTuple):
+class VersionTime(NamedTuple):
     """When a version was made: in seconds since 1970, and by the run's own clock."""
 
     version: int
@@ -147,13 +147,13 @@ class Made(NamedTuple):
 
 
 @contextmanager
-def opened(folder: Path) -> Iterator[LedgerReader]:
+def open_ledger(folder: Path) -> Iterator[LedgerReader]:
     """Open the run in this folder read-only. All queries see the run as it is at this moment.
 
     Raises: NoRun if the folder has no run. If the run cannot be read, raises another UserError.
     """
     try:
-        with blamed(folder), closing(LedgerReader(folder)) as ledger, ledger.snapshot():
+        with diagnose_damage(folder), closing(LedgerReader(folder)) as ledger, ledger.snapshot():
             yield ledger
     except sqlite3.DatabaseError as error:  # the ledger is not damaged
         raise UserError(
@@ -161,20 +161,20 @@ def opened(folder: Path) -> Iterator[LedgerReader]:
         ) from error
 
 
-def recorded(folder: Path) -> dict[str, str]:
+def read_run_meta(folder: Path) -> dict[str, str]:
     """Returns a dict of the ledger's facts about the whole run in this folder, such as its status.
 
-    If the folder has no readable run, the result is empty. Call ``opened`` to get an error with the
-    reason.
+    If the folder has no readable run, the result is empty. Call ``open_ledger`` to get an error
+    with the reason.
     """
     try:
-        with opened(folder) as ledger:
+        with open_ledger(folder) as ledger:
             return ledger.meta
     except UserError:
         return {}
 
 
-def facts(ledger: LedgerReader, before: Facts | None = None) -> Facts:
+def read_run_facts(ledger: LedgerReader, before: RunFacts | None = None) -> RunFacts:
     """Returns the present facts about the run.
 
     before: the facts that an earlier call returned for this folder. If the folder still has the
@@ -208,7 +208,7 @@ def facts(ledger: LedgerReader, before: Facts | None = None) -> Facts:
         own_models = own_models_at(ledger, evaluated_version, own_models)
         merged = with_own_models(ledger, {evaluated_version: metrics}, own_models)
         metrics = merged[evaluated_version]
-    return Facts(
+    return RunFacts(
         run_id=meta["run_id"],
         status=status_of(ledger.folder, meta["status"]),
         detail=meta.get("detail", ""),
@@ -223,7 +223,7 @@ def facts(ledger: LedgerReader, before: Facts | None = None) -> Facts:
         closed_by=closed_by,
         counted=counted,
         buffered=ledger.count("updates WHERE version IS NULL AND disposition = 'buffered'"),
-        rejected=totals.rejected(ledger),
+        rejected=totals.rejections_by_reason(ledger),
         duplicates=int(meta.get("duplicates", 0)),
         dropouts=ledger.count("dropouts"),
         failures=totals.failures(ledger),
@@ -238,7 +238,7 @@ def facts(ledger: LedgerReader, before: Facts | None = None) -> Facts:
     )
 
 
-def measured_on(ledger: LedgerReader, now: Facts) -> str:
+def measured_on(ledger: LedgerReader, now: RunFacts) -> str:
     """Returns what the run's metrics describe, so that a table can mark those that differ."""
     if now.own_models.summary and has_untrained_model(ledger):
         return OF_OWN
@@ -246,7 +246,7 @@ def measured_on(ledger: LedgerReader, now: Facts) -> str:
     return OF_SITES if newest and is_mean(newest[0][0]) else OF_GLOBAL
 
 
-def work_since(ledger: LedgerReader, before: Facts | None) -> dict[str, Work]:
+def work_since(ledger: LedgerReader, before: RunFacts | None) -> dict[str, WorkerTotals]:
     """Returns the work of each worker since the time of ``before``, by the worker's name."""
     rows = ledger.query(
         "SELECT u.worker, COUNT(*), TOTAL(u.train_s), MAX(u.version), MAX(v.made_at)"
@@ -254,11 +254,11 @@ def work_since(ledger: LedgerReader, before: Facts | None) -> dict[str, Work]:
         " WHERE u.rowid > ? AND u.turn > 0 GROUP BY 1",
         before.last_update if before else 0,
     )
-    return {worker: Work(*found) for worker, *found in rows}
+    return {worker: WorkerTotals(*found) for worker, *found in rows}
 
 
 def evaluations_since(
-    ledger: LedgerReader, before: Facts | None
+    ledger: LedgerReader, before: RunFacts | None
 ) -> dict[int, tuple[float, dict[str, Any]]]:
     """Returns the evaluations that are newer than the facts in ``before``, by version.
 
@@ -287,12 +287,12 @@ def updates(
     return ledger.query(f"{select} ORDER BY {_ORDERS[order]} LIMIT ?", most)
 
 
-def newest_versions(ledger: LedgerReader, most: int) -> list[Made]:
+def newest_versions(ledger: LedgerReader, most: int) -> list[VersionTime]:
     """Returns the last versions, the oldest first."""
     rows = ledger.query(
         "SELECT version, made_at, elapsed_s FROM versions ORDER BY version DESC LIMIT ?", most
     )
-    return [Made(*row) for row in reversed(rows)]
+    return [VersionTime(*row) for row in reversed(rows)]
 
 
 def updates_after(ledger: LedgerReader, version: int, most: int) -> list[Any]:

@@ -11,12 +11,12 @@ from concurrent.futures import Executor, ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 
-from fluffle.aggregator.ledger.disk import cannot_write, writing
-from fluffle.aggregator.mapped_tensors import in_file
+from fluffle.aggregator.ledger.disk import explain_write_errors, write_error
+from fluffle.aggregator.mapped_tensors import map_tensors
 from fluffle.base.durable_files import sync, sync_folder
 from fluffle.base.sizes import MIB
 from fluffle.schemas import Tensors, UserError
-from fluffle.schemas.codec import Buffer, packed, unpack
+from fluffle.schemas.codec import Buffer, iter_pack, unpack
 
 #: The folder of these files in a run folder.
 WEIGHTS = "weights"
@@ -32,7 +32,7 @@ class StaleLeader(Exception):
     """
 
 
-class Store:
+class WeightsStore:
     """The files with weights in a run folder. A file's name has the version, the epoch and the
     hash of the weights, so no file is ever overwritten.
     """
@@ -50,17 +50,17 @@ class Store:
         if not self.folder.exists():
             # Do not make the run folder. If it is missing, somebody has deleted it, and it must not
             # appear again.
-            with writing(self.folder):
+            with explain_write_errors(self.folder):
                 self.folder.mkdir()
                 sync_folder(self.folder.parent)
-        pieces = [*packed({"kind": kind, "version": version}, tensors)]  # views, not copies
+        pieces = [*iter_pack({"kind": kind, "version": version}, tensors)]  # views, not copies
         name = f"{kind}-v{version:06d}-e{epoch}-"
         temporary = self.folder / f"{name}new.tmp"
         try:
             # Hash a large model in another thread, because hashing takes at least as long as
             # writing.
             with ThreadPoolExecutor(1) as beside, temporary.open("wb") as file:
-                digest = begun(beside, partial(_sha256, pieces), sum(map(len, pieces)))
+                digest = start_hashing(beside, partial(_sha256, pieces), sum(map(len, pieces)))
                 file.writelines(pieces)
                 if self._durable:
                     file.flush()
@@ -74,7 +74,7 @@ class Store:
             if isinstance(error, FileNotFoundError) and self.folder.exists():
                 raise StaleLeader(f"{temporary.name} was deleted by a later leader") from error
             if isinstance(error, OSError):
-                raise cannot_write(self.folder, error) from error
+                raise write_error(self.folder, error) from error
             raise
         return name
 
@@ -99,7 +99,7 @@ class Store:
         """
         try:
             with (self.folder / name).open("rb") as file:
-                return in_file(file)
+                return map_tensors(file)
         except OSError:
             return None
 
@@ -119,7 +119,7 @@ class Store:
         this process was suspended. The new leader may have just written a file that no row of the
         ledger names yet.
         """
-        with writing(self.folder):
+        with explain_write_errors(self.folder):
             paths = [*self.folder.iterdir()]
         for path in paths:
             its = _EPOCH.search(path.name)
@@ -134,10 +134,10 @@ class Store:
         try:
             path.unlink(missing_ok=True)
         except OSError as error:
-            raise cannot_write(path, error, "delete") from error
+            raise write_error(path, error, "delete") from error
 
 
-def begun(beside: Executor, hashing: Callable[[], str], size: int) -> Callable[[], str]:
+def start_hashing(beside: Executor, hashing: Callable[[], str], size: int) -> Callable[[], str]:
     """Returns a function that returns the hash. If there are many bytes (``size``), ``hashing``
     starts at once in another thread. Otherwise, the returned function computes the hash itself,
     which is faster.

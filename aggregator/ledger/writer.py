@@ -16,24 +16,29 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 
-from fluffle.aggregator.coordinator.effects import Checkpoint, MakeVersion, SaveBuffer, UpdateRecord
-from fluffle.aggregator.ledger.change_capture import Replicates
+from fluffle.aggregator.coordinator.effects import (
+    MakeVersion,
+    ResumeState,
+    SaveBuffer,
+    UpdateRecord,
+)
+from fluffle.aggregator.ledger.change_capture import Replicator
 from fluffle.aggregator.ledger.client_states import StateKey, delete_other_states, insert_states
 from fluffle.aggregator.ledger.facts.totals import Traffic
-from fluffle.aggregator.ledger.rollback_versions import OlderVersions, keeps_older
+from fluffle.aggregator.ledger.rollback_versions import RollbackVersions, keeps_older_versions
 from fluffle.aggregator.ledger.site_results import delete_means, insert_result, newest_yardstick
 from fluffle.aggregator.ledger.start_or_resume import RunEntry
 from fluffle.aggregator.ledger.strategy_cache import OPEN, PREFIX, CacheFiles, has_own_file
-from fluffle.aggregator.ledger.update_archive import Archive, Place
-from fluffle.aggregator.ledger.update_records import delete_buffered, insert_folds
+from fluffle.aggregator.ledger.update_archive import Archive, ArchiveLocation
+from fluffle.aggregator.ledger.update_records import delete_buffered, insert_records
 from fluffle.aggregator.ledger.weights_retention import needed_files, new_best
-from fluffle.aggregator.ledger.weights_store import StaleLeader, Store, begun
+from fluffle.aggregator.ledger.weights_store import StaleLeader, WeightsStore, start_hashing
 from fluffle.aggregator.strategies.base import model_of
 from fluffle.aggregator.strategies.extras import is_built_in
-from fluffle.base.checkpoint_fields import saved
+from fluffle.base.checkpoint_fields import saved_fields
 from fluffle.schemas import Assignment, ClientFailed, Evaluation, Tensors, encode, tensors_sha256
 from fluffle.schemas.codec import Buffer
-from fluffle.schemas.metrics.site_metrics import EVALUATOR, yardstick_of
+from fluffle.schemas.metrics.site_metrics import EVALUATOR, evaluation_set_name
 
 __all__ = ["Ledger", "StaleLeader"]
 
@@ -52,21 +57,21 @@ MAX_EVALUATORS = 8
 class Ledger(RunEntry):
     """The ledger of one run. Not thread-safe: only the aggregator's own thread uses it."""
 
-    SAVED = saved("_archive", "_failures")
+    SAVED = saved_fields("_archive", "_failures")
 
     def __init__(
         self,
         folder: Path,
         durable: bool = True,
         on_locked: Callable[[], None] | None = None,
-        replica: Replicates | None = None,
+        replica: Replicator | None = None,
     ) -> None:
         """Open the run's ledger for writing. The arguments are the same as for ``Database``."""
         super().__init__(folder, durable, on_locked, replica)
-        self.store = Store(folder, durable) if replica is None else replica.store
+        self.store = WeightsStore(folder, durable) if replica is None else replica.store
         self._archive: Archive | None = None
         self._every_updates = 0
-        self._older: OlderVersions | None = None
+        self._older: RollbackVersions | None = None
         #: Rejected messages with a row, by reason and sender; None until these messages have been
         #: counted.
         self._rejections: Counter[tuple[str, str]] | None = None
@@ -86,14 +91,14 @@ class Ledger(RunEntry):
         self._has_rejected = None
         experiment = self.experiment
         self._every_updates = experiment.evaluation.every_updates
-        if keeps_older(experiment):
-            self._older = OlderVersions(self, replicated=self._replica is not None)
+        if keeps_older_versions(experiment):
+            self._older = RollbackVersions(self, replicated=self._replica is not None)
         if experiment.aggregation.keep_updates:
             self._archive = Archive(self.folder, self.epoch, self.durable)
 
     # ---- records: each method makes one transaction, which is durable when the method returns
 
-    def load(self) -> Checkpoint:
+    def load(self) -> ResumeState:
         """Returns the state from which the run continues."""
         checkpoint = super().load()
         # The whole state of a user's strategy may have entries that no cache file has yet.
@@ -151,10 +156,10 @@ class Ledger(RunEntry):
         kept = {k: a for k, a in made.state.items() if not k.startswith(("buffer/", PREFIX))}
         model = model_of(made.state)
         size = sum([array.nbytes for array in model.values()])
-        sha256 = begun(self._beside, partial(tensors_sha256, model), size)
+        sha256 = start_hashing(self._beside, partial(tensors_sha256, model), size)
         file = self.store.write("model", made.version, self.epoch, kept)
         entries = self._cache.write_new(made.state, made.version, self.epoch)
-        places = self._archived()
+        places = self._sync_archive()
         with self._transaction():
             self._add_records(made.records, sizes, places)
             self._db.execute(
@@ -201,7 +206,7 @@ class Ledger(RunEntry):
             sums = {k: a for k, a in sums.items() if not has_own_file(k, a)}
             entries = self._cache.write_new(saved.state, version, self.epoch)
         file = self.store.write("buffer", version, self.epoch, sums) if sums else ""
-        places = self._archived()
+        places = self._sync_archive()
         with self._transaction():
             self._add_records(saved.records, sizes, places)
             self._db.executemany(
@@ -338,7 +343,7 @@ class Ledger(RunEntry):
         """Record an evaluation of a version. ``heard``: whether the strategy will receive the
         evaluation's metrics.
         """
-        yardstick = yardstick_of(evaluation.worker)
+        yardstick = evaluation_set_name(evaluation.worker)
         with self._transaction():
             is_new_yardstick = newest_yardstick(self._db) not in ("", yardstick)
             if heard:
@@ -391,7 +396,7 @@ class Ledger(RunEntry):
         """Record the end of the run. unused: the updates of the unfinished buffer. unfinished: the
         clients whose turns were still open.
         """
-        places = self._archived()
+        places = self._sync_archive()
         with self._transaction():
             self._add_records(unused, sizes, places)
             self._db.execute(
@@ -429,14 +434,17 @@ class Ledger(RunEntry):
             (self.latest_version(), disposition, more.messages, more.bytes_up, more.bytes_down),
         )
 
-    def _archived(self) -> dict[str, Place]:
+    def _sync_archive(self) -> dict[str, ArchiveLocation]:
         return {} if self._archive is None else self._archive.sync()
 
     def _add_records(
-        self, records: Sequence[UpdateRecord], sizes: Mapping[str, int], places: Mapping[str, Place]
+        self,
+        records: Sequence[UpdateRecord],
+        sizes: Mapping[str, int],
+        places: Mapping[str, ArchiveLocation],
     ) -> None:
         position = self.count("updates WHERE version IS NULL AND disposition = 'buffered'")
-        insert_folds(self._db, records, position, sizes)
+        insert_records(self._db, records, position, sizes)
         insert_states(self._db, self._new_states)
         self._new_states = {}
         if self._archive is not None:

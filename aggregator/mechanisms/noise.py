@@ -24,14 +24,14 @@ NoiseSource = Callable[[int, str, int, int], Floats]
 KEY_BYTES = 32
 
 
-def from_system() -> NoiseSource:
+def system_noise() -> NoiseSource:
     """Returns noise that nobody can compute again. Each block uses a new secret from the operating
     system, and no secret is stored.
     """
     return lambda step, tensor, block, count: normals(os.urandom(KEY_BYTES), "", count)
 
 
-def from_seed(key: bytes) -> NoiseSource:
+def seeded_noise(key: bytes) -> NoiseSource:
     """Returns noise that the owner of the key can compute again, and therefore remove from a
     model.
     """

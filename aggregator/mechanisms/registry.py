@@ -10,7 +10,7 @@ import numpy as np
 
 from fluffle.aggregator.mechanisms.banded import BandedMf
 from fluffle.aggregator.mechanisms.base import Mechanism
-from fluffle.plugins.registry import MECHANISM, guarded
+from fluffle.plugins.registry import MECHANISM, call_plugin
 from fluffle.schemas import Experiment, UserError
 from fluffle.schemas.tables.participation import separation_of
 
@@ -38,7 +38,7 @@ def column_of(experiment: Experiment, code: Path | None = None) -> tuple[float, 
     versions = experiment.experiment.versions
     made = MECHANISM.make(name, table.parameters, code or Path())
     separation = separation_of(experiment.participation)
-    found = guarded(f"mechanism {name}", made, lambda: list(made.column(versions, separation)))
+    found = call_plugin(f"mechanism {name}", made, lambda: list(made.column(versions, separation)))
     column = np.array(found, np.float64)
     if not (column.ndim == 1 and len(column) and np.isfinite(column).all()):
         raise UserError(f"The mechanism {name} did not return a list of numbers.")

@@ -1,4 +1,4 @@
-"""Writes short summaries of a run's state (*glimpses*) for the live page, at most one a second.
+"""Writes short summaries of a run's state (*snapshots*) for the live page, at most one a second.
 
 Each summary replaces ``live.json`` in the run folder, and is also published on the broker for
 displays. The run does not depend on the summaries: a failed write or a missing broker does not
@@ -16,20 +16,27 @@ from itertools import islice
 from fluffle.aggregator.coordinator.coordinator import Coordinator
 from fluffle.aggregator.observers.base import Observer
 from fluffle.aggregator.observers.presence import Presence
-from fluffle.aggregator.observers.stall_signals import Troubles
-from fluffle.aggregator.observers.wait_messages import Waits
+from fluffle.aggregator.observers.stall_signals import StallSignals
+from fluffle.aggregator.observers.wait_messages import WaitLog
 from fluffle.aggregator.run_context import RunContext
 from fluffle.aggregator.triggers.base import Held
 from fluffle.broker import AggregatorPort
 from fluffle.schemas import Experiment
-from fluffle.schemas.wire.run_status import LIVE, MAX_NAMED, Depth, OpenTurn, Participant, RunStatus
+from fluffle.schemas.wire.run_status import (
+    LIVE,
+    MAX_NAMED,
+    OpenTurn,
+    Participant,
+    QueueDepth,
+    RunStatus,
+)
 
-#: The time between two glimpses, in real seconds.
+#: The time between two snapshots, in real seconds.
 EVERY_S = 1.0
 
 
 class StatusObserver(Observer):
-    """Writes short summaries of the run's state (*glimpses*), which status displays read."""
+    """Writes short summaries of the run's state (*snapshots*), which status displays read."""
 
     def __init__(
         self, coordinator: Coordinator, presence: Presence, port: AggregatorPort, run: RunContext
@@ -41,8 +48,8 @@ class StatusObserver(Observer):
         self._file = run.folder / LIVE
         self._due = time.monotonic() + EVERY_S
         #: Two observers that the leader must call, too.
-        self.waits = Waits(coordinator, presence, run)
-        self.troubles = Troubles(time.monotonic if run.clock == "virtual" else run.now)
+        self.waits = WaitLog(coordinator, presence, run)
+        self.troubles = StallSignals(time.monotonic if run.clock == "virtual" else run.now)
 
     def tick(self) -> None:
         """Write a new summary of the run's state if the last summary is old enough."""
@@ -74,7 +81,7 @@ class StatusObserver(Observer):
         held = coordinator.buffer.held
         turns = coordinator.turns.open
         pooled = experiment.task.clients > 0
-        filled, goal = _filling(experiment, held)
+        filled, goal = _buffer_progress(experiment, held)
         evaluated = coordinator.evaluations.newest
         trouble = self._port.waits()
         return RunStatus.model_construct(
@@ -124,7 +131,7 @@ class StatusObserver(Observer):
             metrics=dict(evaluated.metrics) if evaluated else {},
             best_by=(experiment.experiment.best_by or "")[:400],
             depths={
-                name: Depth.model_construct(ready=ready, consumers=consumers)
+                name: QueueDepth.model_construct(ready=ready, consumers=consumers)
                 for name, (ready, consumers) in (() if trouble else self._port.depths().items())
             },
             broker=trouble[:400],
@@ -144,7 +151,7 @@ class StatusObserver(Observer):
         return self._presence.slow_links.advice(self._run.now())
 
 
-def _filling(experiment: Experiment, held: Held) -> tuple[int, int]:
+def _buffer_progress(experiment: Experiment, held: Held) -> tuple[int, int]:
     """Returns how much the buffer has and how much it needs to close, in its trigger's unit."""
     table = experiment.aggregation
     if table.trigger == "examples":

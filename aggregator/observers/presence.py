@@ -13,7 +13,7 @@ from itertools import islice
 
 from fluffle.aggregator.observers.slow_links import SlowLinks
 from fluffle.schemas import Event
-from fluffle.schemas.wire.transfer_progress import QUEUED, Progress
+from fluffle.schemas.wire.transfer_progress import QUEUED, TransferProgress
 
 _log = logging.getLogger(__name__)
 
@@ -47,7 +47,7 @@ class Presence:
         self._unable: dict[str, str] = {}
         #: For each present worker that has named it: the device on which it trains.
         self.trained_on: dict[str, str] = {}
-        self._transfers: dict[str, tuple[Progress, float]] = {}
+        self._transfers: dict[str, tuple[TransferProgress, float]] = {}
         self.slow_links = SlowLinks(MAX_REMEMBERED)
         self._since = clock()
         #: The number of workers that receive turns, according to the broker; None if unknown.
@@ -91,7 +91,9 @@ class Presence:
         if client in self.last_heard or len(self.last_heard) < MAX_REMEMBERED:
             self.last_heard[client] = time.time()
 
-    def hear(self, event: Event, device: str = "", progress: Progress | None = None) -> None:
+    def hear(
+        self, event: Event, device: str = "", progress: TransferProgress | None = None
+    ) -> None:
         """Record what an event reports, for example that a worker has joined. Log only news that
         was not known yet.
 

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 from fluffle.aggregator.coordinator.effects import Effect, Finish, MakeVersion
 from fluffle.aggregator.observers.base import Observer
 from fluffle.aggregator.strategies.base import State
-from fluffle.aggregator.strategies.evaluation_score import decisive
+from fluffle.aggregator.strategies.evaluation_score import decision_metrics
 from fluffle.aggregator.strategies.methods.balanced.strategy import memory_note
 from fluffle.aggregator.strategies.methods.fedbuff import rounds_note
 from fluffle.schemas.metrics.criterion import criterion_of, metric_text
@@ -24,7 +24,7 @@ log = logging.getLogger(__name__)
 _EVERY_S = 1.0
 
 
-class Progress(Observer):
+class ProgressLog(Observer):
     """Logs the beginning of the run, each version, and the end."""
 
     def __init__(self, coordinator: Coordinator, clock: Callable[[], float]) -> None:
@@ -74,7 +74,7 @@ class Progress(Observer):
         if (evaluated := self._coordinator.evaluations.newest) is None:
             return counted
         part = "test" if evaluated.has_test else "validation"
-        metrics = evaluated.metrics if evaluated.has_test else decisive(evaluated.metrics)
+        metrics = evaluated.metrics if evaluated.has_test else decision_metrics(evaluated.metrics)
         criterion = criterion_of(self._coordinator.experiment.experiment.best_by, metrics)
         for name in (*criterion.names, "accuracy", "loss"):
             if name in metrics:

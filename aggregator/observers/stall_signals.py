@@ -15,7 +15,7 @@ PERIOD_S = 20.0
 _FORGETTING = 0.95
 
 
-class Troubles(Observer):
+class StallSignals(Observer):
     """Numbers from which a display can tell why a run does not progress."""
 
     def __init__(self, clock: Callable[[], float]) -> None:

@@ -87,7 +87,7 @@ class TurnTraces(Observer):
         for span in publishing:
             span.end()
 
-    def folded(
+    def trace_handling(
         self,
         message: FromWorker,
         headers: Mapping[str, Any],
@@ -106,7 +106,7 @@ class TurnTraces(Observer):
         span = turn.parent.start(
             "fold", since_ns, base_version=message.base_version, worker=message.worker
         )
-        span.end(**_said_of(effects))
+        span.end(**_outcome_attributes(effects))
 
     def after(self, effect: Effect) -> None:
         """Record in the traces that this decision has been carried out."""
@@ -161,7 +161,7 @@ class TurnTraces(Observer):
             turn.span.end(**what)
 
 
-def _said_of(effects: Sequence[Effect]) -> dict[str, str]:
+def _outcome_attributes(effects: Sequence[Effect]) -> dict[str, str]:
     """Returns what the coordinator did with an answer, for the trace."""
     for effect in effects:
         if isinstance(effect, Reject):

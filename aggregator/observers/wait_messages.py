@@ -9,13 +9,13 @@ from math import inf
 
 from fluffle.aggregator.coordinator.coordinator import Coordinator
 from fluffle.aggregator.coordinator.effects import Effect, Finish, MakeVersion
-from fluffle.aggregator.coordinator.failed_trainings import needed
-from fluffle.aggregator.coordinator.roster import is_site
+from fluffle.aggregator.coordinator.failed_trainings import required_updates
 from fluffle.aggregator.coordinator.version_decision import Wait
 from fluffle.aggregator.observers.base import Observer
 from fluffle.aggregator.observers.presence import Presence
 from fluffle.aggregator.run_context import RunContext
 from fluffle.base.durations import seconds_unit
+from fluffle.schemas.wire.field_types import is_site
 
 _log = logging.getLogger(__name__)
 
@@ -41,7 +41,7 @@ _BECAUSE = {
 }
 
 
-class Waits(Observer):
+class WaitLog(Observer):
     """Logs each absence once, and a long wait whenever its length has doubled."""
 
     def __init__(self, coordinator: Coordinator, presence: Presence, run: RunContext) -> None:
@@ -61,7 +61,7 @@ class Waits(Observer):
         """Returns what the status says; "" if no site is absent, and after a short wait."""
         if self._first_logged_s == inf or self._coordinator.phase != "running":
             return ""
-        text = self._waiting() if self._clock() - self._since >= _SHOWN_S else ""
+        text = self._describe_wait() if self._clock() - self._since >= _SHOWN_S else ""
         if not text and (absent := [s for s in self._absent if self._state(s) in _ABSENT]):
             text = f"The run goes on without {self._listed(absent)}."
         return f"{text} {self._hangs(self._coordinator.roster.among('hung'))}".strip()
@@ -76,7 +76,7 @@ class Waits(Observer):
         waited_s = self._clock() - self._since
         if waited_s >= self._say_after_s:
             self._say_after_s = 2 * waited_s
-            if waiting := self._waiting():
+            if waiting := self._describe_wait():
                 _log.info(waiting)
 
     def after(self, effect: Effect) -> None:
@@ -112,7 +112,7 @@ class Waits(Observer):
             "worker is started again. The worker's log says where the training stands."
         )
 
-    def _waiting(self) -> str:
+    def _describe_wait(self) -> str:
         coordinator = self._coordinator
         wait = coordinator.wait
         if wait is None or not wait.clients:
@@ -131,7 +131,7 @@ class Waits(Observer):
         if not (updates or is_anybody_at_work) and wait.reason != "undecided":
             return "It has no update, and waits until clients answer."
         if wait.limit == inf or 0 < updates < experiment.min_updates:
-            return f"It waits until it has {needed(experiment)}, and has {updates}."
+            return f"It waits until it has {required_updates(experiment)}, and has {updates}."
         left = _duration(max(0.0, wait.limit - self._clock()))
         if not experiment.awaits_trainings:
             ends = f"The wait ends in {left} at the latest."
@@ -144,13 +144,13 @@ class Waits(Observer):
         return ends
 
     def _state(self, name: str) -> str:
-        return self._coordinator.attendance.state_at(name, self._clock())
+        return self._coordinator.liveness.state_at(name, self._clock())
 
-    def _doing(self, name: str) -> str:
+    def _describe_activity(self, name: str) -> str:
         state = self._state(name)
         if state in _DOING:
             return _DOING[state]
-        pauses = self._coordinator.attendance.pauses
+        pauses = self._coordinator.liveness.hangs
         if pauses.keeps_restarting(name):
             return "restarts again and again"
         doing = self._presence.transfer_of(name) or "training"
@@ -161,7 +161,7 @@ class Waits(Observer):
 
     def _listed(self, clients: Collection[str]) -> str:
         named = [
-            f"{name if is_site(name) else f'client {name}'} ({self._doing(name)})"
+            f"{name if is_site(name) else f'client {name}'} ({self._describe_activity(name)})"
             for name in islice(clients, _NAMED)
         ]
         more = f" and {len(clients) - _NAMED} more" if len(clients) > _NAMED else ""

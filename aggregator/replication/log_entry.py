@@ -26,7 +26,7 @@ FILE = "ledger-file"
 PART_BYTES = MIB
 
 
-class Position(NamedTuple):
+class LogPosition(NamedTuple):
     """Identifies an entry of the log by its number, its id and its place in the stream."""
 
     number: int
@@ -35,7 +35,7 @@ class Position(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Entry:
+class LogEntry:
     """One change in a ledger. Through the log, the leader sends each change to all other hosts."""
 
     id: str
@@ -78,7 +78,7 @@ def file_messages(run: str, entry: str, path: Path, name: str) -> Iterator[Envel
             start += len(body)
 
 
-def joined(message: Envelope, waiting: dict[str, dict[int, Buffer]]) -> Entry | None:
+def reassemble_entry(message: Envelope, waiting: dict[str, dict[int, Buffer]]) -> LogEntry | None:
     """Add a part of an entry to ``waiting``. Returns the whole entry if no part is missing any
     more; otherwise None. A part may arrive twice, and parts of several entries may be mixed.
     """
@@ -87,4 +87,4 @@ def joined(message: Envelope, waiting: dict[str, dict[int, Buffer]]) -> Entry | 
     if len(parts) < int(message.headers["parts"]):
         return None
     waiting.clear()  # incomplete entries came from an earlier leader
-    return Entry(**msgpack.unpackb(b"".join(parts[i] for i in sorted(parts))))
+    return LogEntry(**msgpack.unpackb(b"".join(parts[i] for i in sorted(parts))))

@@ -13,11 +13,11 @@ from contextlib import closing, contextmanager
 from pathlib import Path, PurePath
 
 from fluffle.aggregator.ledger.checksum import break_seal, hash_of, seal
-from fluffle.aggregator.ledger.disk import make_folder, writing
+from fluffle.aggregator.ledger.disk import explain_write_errors, make_folder
 from fluffle.aggregator.ledger.reader import LEDGER
 from fluffle.aggregator.ledger.schema import META
 from fluffle.aggregator.ledger.weights_store import SUFFIX, WEIGHTS
-from fluffle.aggregator.replication.log_entry import Entry, Position
+from fluffle.aggregator.replication.log_entry import LogEntry, LogPosition
 from fluffle.base.durable_files import sync_file, sync_folder
 from fluffle.base.sqlite_journal_mode import journal_mode
 from fluffle.broker import Envelope
@@ -45,12 +45,12 @@ _ALLOWED = {
 }
 
 
-def position_of(db: sqlite3.Connection) -> Position | None:
+def position_of(db: sqlite3.Connection) -> LogPosition | None:
     """Returns how far this ledger has followed its log: the place of the last entry whose changes
     it contains. Returns None if the ledger does not follow a log.
     """
     row = db.execute("SELECT value FROM meta WHERE key = ?", (POSITION,)).fetchone()
-    return Position(*json.loads(row[0])) if row else None
+    return LogPosition(*json.loads(row[0])) if row else None
 
 
 def is_over(db: sqlite3.Connection) -> bool:
@@ -59,14 +59,14 @@ def is_over(db: sqlite3.Connection) -> bool:
     return row is not None and row[0] != "running"
 
 
-def set_position(db: sqlite3.Connection, position: Position) -> None:
+def set_position(db: sqlite3.Connection, position: LogPosition) -> None:
     """Store the position up to which this ledger has all changes. Call this function in the
     transaction that makes the changes of the entry.
     """
     db.execute("INSERT OR REPLACE INTO meta VALUES (?, ?)", (POSITION, json.dumps(position)))
 
 
-class Mirror:
+class FolderMirror:
     """Applies the leader's changes to the run folder on this host. Only one thread may use this
     object.
     Raises: UserError, for example if the disk is full.
@@ -80,7 +80,7 @@ class Mirror:
             make_folder(one)
         self._clear()
         ledger = folder / LEDGER
-        with writing(self._folder):
+        with explain_write_errors(self._folder):
             break_seal(ledger)
             #: The ledger of this host.
             self.db = sqlite3.connect(
@@ -95,20 +95,20 @@ class Mirror:
         name = str(part.headers["file"])
         if not _NAME.fullmatch(name) or (self._weights / name).exists():
             return
-        with writing(self._folder):
+        with explain_write_errors(self._folder):
             file = os.open(self._incoming / name, os.O_WRONLY | os.O_CREAT, 0o644)
             try:
                 os.pwrite(file, part.body, int(part.headers["start"]))
             finally:
                 os.close(file)
 
-    def apply(self, entry: Entry, position: Position) -> None:
+    def apply(self, entry: LogEntry, position: LogPosition) -> None:
         """Apply the next entry of the log to the folder."""
         self._take([name for name in entry.files if name != entry.database])
-        with writing(self._folder):
+        with explain_write_errors(self._folder):
             self.db.execute("BEGIN IMMEDIATE")
             try:
-                self.db.set_authorizer(_may)
+                self.db.set_authorizer(_authorise_sql)
                 for sql, times in entry.statements:
                     for parameters in times:
                         self.db.execute(sql, parameters)
@@ -123,7 +123,7 @@ class Mirror:
             (self._weights / PurePath(name).name).unlink(missing_ok=True)
         self._clear()
 
-    def replace(self, entry: Entry, position: Position) -> None:
+    def replace(self, entry: LogEntry, position: LogPosition) -> None:
         """Replace the folder's contents with the complete copy in this entry.
 
         The ledger is replaced last, in one transaction. Until this transaction is committed, the
@@ -145,7 +145,10 @@ class Mirror:
                 path.unlink()
         copy = self._incoming / entry.database
         _check(copy)
-        with writing(self._folder), closing(sqlite3.connect(copy, isolation_level=None)) as there:
+        with (
+            explain_write_errors(self._folder),
+            closing(sqlite3.connect(copy, isolation_level=None)) as there,
+        ):
             set_position(there, position)
             there.backup(self.db)
         self._clear()
@@ -157,7 +160,7 @@ class Mirror:
         """
         made = self._incoming / "copy"
         try:
-            with writing(self._folder), closing(sqlite3.connect(made)) as copy:
+            with explain_write_errors(self._folder), closing(sqlite3.connect(made)) as copy:
                 self.db.backup(copy)
                 copy.execute("PRAGMA journal_mode = DELETE")
             weights = {path.name: path for path in sorted(self._weights.glob(f"*{SUFFIX}"))}
@@ -178,7 +181,7 @@ class Mirror:
             if not (self._weights / name).exists():
                 path = self._incoming / name
                 _check(path)
-                with writing(self._folder):
+                with explain_write_errors(self._folder):
                     sync_file(path)
                     path.rename(self._weights / name)
         if names:
@@ -201,6 +204,6 @@ def _check(path: Path) -> None:
         )
 
 
-def _may(action: int, first: str | None, _second: str | None, *_where: str | None) -> int:
+def _authorise_sql(action: int, first: str | None, _second: str | None, *_where: str | None) -> int:
     allowed = action in _ALLOWED or (action == sqlite3.SQLITE_PRAGMA and first == "user_version")
     return sqlite3.SQLITE_OK if allowed else sqlite3.SQLITE_DENY

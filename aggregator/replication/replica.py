@@ -46,18 +46,18 @@ from itertools import chain
 from pathlib import Path
 from types import MappingProxyType
 
-from fluffle.aggregator.ledger.change_capture import Recorder, WatchedStore
+from fluffle.aggregator.ledger.change_capture import RecordingConnection, WatchedStore
 from fluffle.aggregator.ledger.disk import make_folder
 from fluffle.aggregator.ledger.weights_store import StaleLeader
 from fluffle.aggregator.replication.log_entry import (
     ENTRY,
     FILE,
-    Entry,
-    Position,
+    LogEntry,
+    LogPosition,
     file_messages,
-    joined,
+    reassemble_entry,
 )
-from fluffle.aggregator.replication.mirror import Mirror, is_over, position_of, set_position
+from fluffle.aggregator.replication.mirror import FolderMirror, is_over, position_of, set_position
 from fluffle.base.sizes import MIB, human_bytes
 from fluffle.broker import Log
 from fluffle.broker.topology import LEDGER_MAX_BYTES
@@ -97,7 +97,7 @@ class Replica:
         self._lock: int | None = _lock(folder)
         self._folder = folder
         self._run = folder.absolute().name
-        self._mirror = Mirror(folder)
+        self._mirror = FolderMirror(folder)
         self.store = WatchedStore(folder)
         #: The last valid entry. None if this entry is not known.
         self._at = position_of(self._mirror.db)
@@ -156,7 +156,7 @@ class Replica:
         for _ in range(_TRIES):
             if not self._in_step:
                 # This entry is never valid. When it is read back, all earlier entries were read.
-                self._append(Entry(secrets.token_hex(8), "", 0))
+                self._append(LogEntry(secrets.token_hex(8), "", 0))
             if self._in_step:
                 counts = self._append(self._next())
             else:
@@ -184,8 +184,8 @@ class Replica:
 
     # ---- while this host leads
 
-    def record(self, db: Recorder) -> None:
-        """Send the changes of a transaction to the other hosts, as ``Replicates`` describes."""
+    def record(self, db: RecordingConnection) -> None:
+        """Send the changes of a transaction to the other hosts, as ``Replicator`` describes."""
         if not db.changes:
             return
         before = position_of(db)
@@ -229,14 +229,14 @@ class Replica:
 
     # ---- inside
 
-    def _next(self, after: Position | None = None, over: bool | None = None) -> Entry:
+    def _next(self, after: LogPosition | None = None, over: bool | None = None) -> LogEntry:
         """Returns a new entry for the log. The new entry follows the last valid entry, and contains
         no changes yet.
         """
         at = after or self._at
         before, number = (at.id, at.number) if at is not None else ("", 0)
         over = is_over(self._mirror.db) if over is None else over
-        return Entry(secrets.token_hex(8), before, number + 1, self._run, over)
+        return LogEntry(secrets.token_hex(8), before, number + 1, self._run, over)
 
     def _copy(self) -> bool:
         """Append a copy of the folder. Returns whether the entry that has the copy is valid."""
@@ -252,7 +252,7 @@ class Replica:
             entry = replace(self._next(), files=names, database=names[0], size=size)
             return self._append(entry, files)
 
-    def _append(self, entry: Entry, files: Mapping[str, Path] = MappingProxyType({})) -> bool:
+    def _append(self, entry: LogEntry, files: Mapping[str, Path] = MappingProxyType({})) -> bool:
         """Append the files of an entry, then the entry itself, and read the entry back. Returns
         whether the entry is valid.
         """
@@ -276,11 +276,13 @@ class Replica:
         if message.type == FILE:
             if message.headers["run"] == self._run and message.message_id != self._own:
                 self._mirror.put(message)
-        elif message.type == ENTRY and (entry := joined(message, self._parts)) is not None:
+        elif (
+            message.type == ENTRY and (entry := reassemble_entry(message, self._parts)) is not None
+        ):
             self._judge(entry, place)
         return True
 
-    def _judge(self, entry: Entry, place: int) -> None:
+    def _judge(self, entry: LogEntry, place: int) -> None:
         """Decide whether an entry is valid, and apply it."""
         at = self._at
         ours = entry.id == self._own
@@ -296,7 +298,7 @@ class Replica:
             self._missed = True
             return
         self._count(entry, at is not None and place <= at.place)
-        self._at = Position(entry.number, entry.id, place)
+        self._at = LogPosition(entry.number, entry.id, place)
         self._holds = (entry.run, entry.over)
         self._missed = False
         if self._in_transaction:
@@ -313,7 +315,7 @@ class Replica:
                 f"{self._folder} now has the run up to entry {entry.number} of the broker's log"
             )
 
-    def _count(self, entry: Entry, begun_anew: bool) -> None:
+    def _count(self, entry: LogEntry, begun_anew: bool) -> None:
         """Count this entry, because the leader appends a copy of its folder after a certain number
         of entries.
         """

@@ -150,7 +150,7 @@ class Selection:
         """
 
 
-def learns(selection: Selection) -> bool:
+def observes_updates(selection: Selection) -> bool:
     """Returns whether this selection learns from updates. If it does, it defines ``observe``."""
     return type(selection).observe is not Selection.observe
 

@@ -167,10 +167,10 @@ class Evaluating(Protocol):
         ...
 
 
-def innermost(strategy: Strategy) -> Strategy:
+def unwrap_strategy(strategy: Strategy) -> Strategy:
     """Returns the strategy inside all wrappers."""
     inner: Strategy | None = getattr(strategy, "inner", None)
-    return strategy if inner is None else innermost(inner)
+    return strategy if inner is None else unwrap_strategy(inner)
 
 
 def listener_of(strategy: Strategy) -> Evaluating | None:
@@ -196,7 +196,7 @@ def with_evaluations(
     return state
 
 
-def asks_of(strategy: Strategy) -> Asks | None:
+def default_algorithm(strategy: Strategy) -> Asks | None:
     """Returns the client algorithm that runs with this strategy if the experiment names none."""
     return getattr(strategy, "asks", None)
 

@@ -30,13 +30,13 @@ from fluffle.aggregator.strategies.base import (
 from fluffle.aggregator.strategies.earlier import methods_before_0_3
 from fluffle.aggregator.strategies.extras import METHODS, Order, methods_of
 from fluffle.plugins import user_code
-from fluffle.plugins.registry import STRATEGY, blamed, guarded
+from fluffle.plugins.registry import STRATEGY, call_plugin, explain_plugin_errors
 from fluffle.schemas import ClientUpdate, Experiment, Tensors, UserError
 from fluffle.schemas.consistency import check_consistent
 from fluffle.schemas.messages import MAX_WORK
 from fluffle.schemas.tables.aggregation import AggregationTable, CustomParameters
 from fluffle.schemas.tables.algorithms import Asks
-from fluffle.schemas.tensors import DTYPES, NAME, Array, misfit, not_finite, spec
+from fluffle.schemas.tensors import DTYPES, NAME, Array, first_non_finite, spec, spec_mismatch
 from fluffle.schemas.weights.extras import checked_extras
 
 _log = logging.getLogger(__name__)
@@ -67,7 +67,7 @@ def custom_strategy(experiment: Experiment, folder: Path, is_earlier: bool = Fal
             f"{called} lacks these methods: {', '.join(missing)}. fluffle.Strategy describes them."
         )
     problem = "Cannot create the strategy with [aggregation.parameters]"
-    with blamed(problem, made):
+    with explain_plugin_errors(problem, made):
         strategy = cast(Strategy, made(**table.parameters or {}))
     if getattr(strategy, "sends", None) not in ("changes", "delta", "weights"):
         raise UserError(
@@ -97,7 +97,7 @@ def _made_by(kind: type[Parameters], table: CustomParameters, experiment: Experi
                 f"{table.strategy} needs {key} = {getattr(meant, name)}, but a strategy in a file "
                 "cannot change this key's default. Set the key in the experiment."
             )
-    return guarded("strategy", kind, lambda: own.make(meant))
+    return call_plugin("strategy", kind, lambda: own.make(meant))
 
 
 class CustomStrategy:
@@ -162,7 +162,9 @@ class CustomStrategy:
             self._growth.see(state, update)
             return self._changed("accept", state, update, staleness, now=update.arrived_s)
         weight_before = non_trainable.weight_in(state)
-        changes = update.model_copy(update={"tensors": non_trainable.visible(update.tensors)})
+        changes = update.model_copy(
+            update={"tensors": non_trainable.without_hidden(update.tensors)}
+        )
         state = self._changed("accept", state, changes, staleness, now=update.arrived_s)
         return non_trainable.with_update(state, update, weight_before)
 
@@ -175,8 +177,8 @@ class CustomStrategy:
             self._growth.check(model_of(own))
         else:
             own = non_trainable.with_means(own)
-        if name := not_finite(model_of(own)):  # no client could train on such values
-            raise UserError(f"{self._said('step')} NaN or infinity in model/{name}.")
+        if name := first_non_finite(model_of(own)):  # no client could train on such values
+            raise UserError(f"{self._error_prefix('step')} NaN or infinity in model/{name}.")
         return self._version(own)
 
     # ---- optional methods
@@ -186,15 +188,17 @@ class CustomStrategy:
 
     def _broadcast(self, state: State) -> Tensors:
         extras = self._call("broadcast", self._visible(self._own(state)))
-        return checked_extras(extras, self._said("broadcast"), may_replace_weights=True)
+        return checked_extras(extras, self._error_prefix("broadcast"), may_replace_weights=True)
 
     def _wants(self, model: Tensors) -> Tensors:
-        return checked_extras(self._call("wants", self._visible(model)), self._said("wants"))
+        return checked_extras(
+            self._call("wants", self._visible(model)), self._error_prefix("wants")
+        )
 
     def _for_client(self, state: State, client: str) -> Order | None:
         """Returns an order whose arrays are copies in the form that messages need."""
         order = self._call("for_client", _ReadOnly(self._visible(self._own(state))), client)
-        said = self._said("for_client")
+        said = self._error_prefix("for_client")
         if order is None:
             return None
         if not isinstance(order, Order):
@@ -212,14 +216,16 @@ class CustomStrategy:
     def _evaluated_model(self, own: State) -> Tensors:
         model = model_of(own)
         weights = self._call("evaluated_model", _ReadOnly(self._visible(own)))
-        return model | _weights(weights, model, self._said("evaluated_model"))
+        return model | _weights(weights, model, self._error_prefix("evaluated_model"))
 
     def _due_at(self, state: State) -> float:
         due = self._call("due_at", _ReadOnly(self._visible(self._own(state))))
         if due is None:
             return math.inf
         if not isinstance(due, Real) or math.isnan(due):
-            raise UserError(f"{self._said('due_at')} {due!r}, not a number of seconds or None.")
+            raise UserError(
+                f"{self._error_prefix('due_at')} {due!r}, not a number of seconds or None."
+            )
         return float(due)
 
     # ---- with ``evaluated_model``, the user's ``model/…`` is not the run's ``model/…``
@@ -247,10 +253,10 @@ class CustomStrategy:
     # ---- calls
 
     def _visible(self, arrays: Tensors) -> Tensors:
-        return arrays if self._sees_all else non_trainable.visible(arrays)
+        return arrays if self._sees_all else non_trainable.without_hidden(arrays)
 
     def _completed(self, own: State, before: State) -> State:
-        return own if self._sees_all else non_trainable.completed(own, before)
+        return own if self._sees_all else non_trainable.restore_hidden(own, before)
 
     def _state(self, verb: str, own: State, *arguments: Any, now: float | None = None) -> State:
         """Returns the state after a method of the user's strategy."""
@@ -262,7 +268,7 @@ class CustomStrategy:
 
     def _checked(self, verb: str, state: object, model: Tensors) -> State:
         """Returns the state. Raises: UserError if it is invalid, or does not fit the model."""
-        said = self._said(verb)
+        said = self._error_prefix(verb)
         if not isinstance(state, dict):
             raise UserError(f"{said} {type(state).__name__}, not a dict of arrays")
         for key, array in list(state.items()):
@@ -276,17 +282,17 @@ class CustomStrategy:
                 array = state[key] = np.asarray(array)
             if not isinstance(array, np.ndarray) or array.dtype.name not in DTYPES:
                 raise UserError(f"{said} {key}, which is not an array of numbers")
-        if wrong := misfit(spec(model_of(state)), spec(model)):
+        if wrong := spec_mismatch(spec(model_of(state)), spec(model)):
             raise UserError(f"{said} a state that does not fit the model: model/{wrong}")
         return cast(State, state)
 
-    def _said(self, verb: str) -> str:
+    def _error_prefix(self, verb: str) -> str:
         """Returns the beginning of an error about a method's result."""
         return f"{type(self.strategy).__name__}.{verb} in {self._file} returned"
 
     def _call(self, verb: str, *arguments: Any, **named: Any) -> Any:
         method = getattr(self.strategy, verb)
-        return guarded("strategy", self.strategy, lambda: method(*arguments, **named))
+        return call_plugin("strategy", self.strategy, lambda: method(*arguments, **named))
 
 
 class _ReadOnly(Mapping[str, Array]):
@@ -330,7 +336,7 @@ def _weights(given: object, model: Tensors, said: str) -> Tensors:
                 f"{model[name].shape}."
             )
     weights = {key: array.astype(model[key].dtype, copy=False) for key, array in weights.items()}
-    if wrong := not_finite(weights):
+    if wrong := first_non_finite(weights):
         raise UserError(f"{said} NaN or infinity in {wrong}.")
     return weights
 

@@ -26,7 +26,7 @@ _RARE = 3
 _ENOUGH_ANSWERS = 10
 
 
-class Counted(NamedTuple):
+class CountedUpdate(NamedTuple):
     """An update in a version."""
 
     version: int
@@ -36,11 +36,11 @@ class Counted(NamedTuple):
 
 
 #: Returns the weight of each update of one version.
-_Rule = Callable[[Sequence[Counted]], list[float]]
+_Rule = Callable[[Sequence[CountedUpdate]], list[float]]
 
 
 def weights_of(
-    updates: Sequence[Counted], experiment: Experiment, remembers: bool
+    updates: Sequence[CountedUpdate], experiment: Experiment, remembers: bool
 ) -> dict[str, float]:
     """Returns each client's weight. updates: in the order of their versions. remembers: whether
     the strategy has stored arrays for its clients.
@@ -56,10 +56,10 @@ def weights_of(
     return weights
 
 
-def _remembered(updates: Sequence[Counted], is_balanced: bool) -> dict[str, float]:
+def _remembered(updates: Sequence[CountedUpdate], is_balanced: bool) -> dict[str, float]:
     """A remembered delta counts in every version. Only balanced weighs by examples."""
     end = updates[-1].version + 1
-    by_client: defaultdict[str, list[Counted]] = defaultdict(list)
+    by_client: defaultdict[str, list[CountedUpdate]] = defaultdict(list)
     for update in updates:
         by_client[update.client].append(update)
     if not is_balanced:
@@ -76,7 +76,7 @@ def _remembered(updates: Sequence[Counted], is_balanced: bool) -> dict[str, floa
     return weights
 
 
-def _rule_of(updates: Sequence[Counted], experiment: Experiment) -> _Rule:
+def _rule_of(updates: Sequence[CountedUpdate], experiment: Experiment) -> _Rule:
     table = experiment.aggregation
     is_cohort = experiment.participation.mode == "cohort"
     if isinstance(table, PacedKeys) and not is_cohort:
@@ -90,7 +90,7 @@ def _rule_of(updates: Sequence[Counted], experiment: Experiment) -> _Rule:
         or not is_built_in(experiment)
     )
 
-    def rule(buffer: Sequence[Counted]) -> list[float]:
+    def rule(buffer: Sequence[CountedUpdate]) -> list[float]:
         sizes = [update.examples if by_examples else 1.0 for update in buffer]
         total = sum(sizes)
         return [n * s(update.staleness) / total for n, update in zip(sizes, buffer, strict=True)]
@@ -98,19 +98,21 @@ def _rule_of(updates: Sequence[Counted], experiment: Experiment) -> _Rule:
     return rule
 
 
-def _paced_rule(updates: Sequence[Counted], table: PacedKeys, experiment: Experiment) -> _Rule:
+def _paced_rule(
+    updates: Sequence[CountedUpdate], table: PacedKeys, experiment: Experiment
+) -> _Rule:
     """The weights of paced, as if its running means had always been those of the whole run."""
     paced = table.paced(experiment)
     versions = updates[-1].version
     staleness = fmean(update.staleness for update in updates)
     pace = Pace(MAX_GAIN, len(updates) / versions, staleness=staleness, version=versions)
 
-    def weight_of(update: Counted) -> float:
+    def weight_of(update: CountedUpdate) -> float:
         return paced.share(pace, update.staleness) * (update.examples if paced.sees_updates else 1)
 
     lap = sum(map(weight_of, updates)) / versions * (staleness + 0.5) / MAX_GAIN
 
-    def rule(buffer: Sequence[Counted]) -> list[float]:
+    def rule(buffer: Sequence[CountedUpdate]) -> list[float]:
         weights = [weight_of(update) for update in buffer]
         divisor = max(sum(weights), lap)
         return [weight / divisor for weight in weights]

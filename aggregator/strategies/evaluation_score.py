@@ -8,7 +8,7 @@ from fluffle.schemas.messages import VALIDATION
 from fluffle.schemas.metrics.criterion import criterion_of
 
 
-def decisive(metrics: Mapping[str, float]) -> Mapping[str, float]:
+def decision_metrics(metrics: Mapping[str, float]) -> Mapping[str, float]:
     """Returns the metrics that decisions use: the validation metrics, without their prefix. If
     there are no validation metrics, returns the test metrics.
     """
@@ -22,7 +22,7 @@ def score_of(metrics: Mapping[str, float], best_by: str | None = None) -> float 
 
     Uses validation metrics if there are any. best_by: as in the experiment.
     """
-    metrics = decisive(metrics)
+    metrics = decision_metrics(metrics)
     criterion = criterion_of(best_by, metrics)
     value = criterion.value_in(metrics)
     return None if value is None else criterion.score(value)

@@ -35,12 +35,12 @@ def _is_hidden(key: str) -> bool:
     return key.startswith(_BUFFER) or (is_non_trainable(name) and not name.startswith(RECEIVED))
 
 
-def visible(arrays: Mapping[str, Array]) -> Tensors:
+def without_hidden(arrays: Mapping[str, Array]) -> Tensors:
     """Returns a state, a model or an update's tensors as the strategy sees them."""
     return {key: array for key, array in arrays.items() if not _is_hidden(key)}
 
 
-def completed(own: State, before: State) -> State:
+def restore_hidden(own: State, before: State) -> State:
     """Returns the strategy's state with the hidden arrays of ``before``, in the model's order."""
     return {k: a for k, a in before.items() if k.startswith(("model/", _BUFFER))} | own
 

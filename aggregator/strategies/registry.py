@@ -10,7 +10,7 @@ from pathlib import Path
 from fluffle.aggregator.disk_space import Disk
 from fluffle.aggregator.mechanisms.noise import NoiseSource
 from fluffle.aggregator.strategies.arithmetic.clipping import AdaptiveNorm
-from fluffle.aggregator.strategies.base import Parameters, Strategy, innermost, listener_of
+from fluffle.aggregator.strategies.base import Parameters, Strategy, listener_of, unwrap_strategy
 from fluffle.aggregator.strategies.custom import CustomStrategy, custom_strategy
 from fluffle.aggregator.strategies.extras import check_fits, is_built_in, methods_of
 from fluffle.aggregator.strategies.methods.balanced.strategy import Balanced
@@ -64,13 +64,13 @@ def make_strategy(
     return Masked.around(strategy, experiment)
 
 
-def users_own(strategy: Strategy) -> CustomStrategy | None:
+def find_user_strategy(strategy: Strategy) -> CustomStrategy | None:
     """Returns the user's strategy within these wrappers; None if the strategy is built in."""
-    inside = innermost(strategy)
+    inside = unwrap_strategy(strategy)
     return inside if isinstance(inside, CustomStrategy) else None
 
 
-def protected(
+def with_privacy(
     strategy: Strategy,
     experiment: Experiment,
     noise: NoiseSource,

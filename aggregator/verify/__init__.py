@@ -6,7 +6,7 @@ from __future__ import annotations
 
 import sqlite3
 
-from fluffle.aggregator.ledger.checksum import changed
+from fluffle.aggregator.ledger.checksum import change_since_seal
 from fluffle.aggregator.ledger.facts.lost_states import lost_states
 from fluffle.aggregator.ledger.reader import LEDGER, DamagedLedger, LedgerReader
 from fluffle.aggregator.verify import files, invariants
@@ -28,7 +28,7 @@ CHECKS: tuple[invariants.Check, ...] = (
     invariants.staleness_is_true,
     invariants.cohorts_count_once,
     invariants.clients_keep_their_distance,
-    invariants.residents_count_once,
+    invariants.sites_count_once,
     invariants.waiting_updates_are_buffered,
     invariants.rejections_have_reasons,
     invariants.evaluations_are_of_versions,
@@ -59,7 +59,7 @@ def damage(ledger: LedgerReader) -> list[str]:
             found += check(ledger, experiment)
         # Compare the ledger with its hash only if no check has found a problem, because the checks'
         # messages are more precise.
-        if not found and (change := changed(ledger.folder / LEDGER)) is not None:
+        if not found and (change := change_since_seal(ledger.folder / LEDGER)) is not None:
             found.append(f"ledger.sqlite is damaged: {change}")
     except (DamagedLedger, sqlite3.DatabaseError) as error:
         found.append(f"ledger.sqlite is damaged: {error}")

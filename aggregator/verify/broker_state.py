@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from fluffle.aggregator.ledger.facts.totals import rejected
+from fluffle.aggregator.ledger.facts.totals import rejections_by_reason
 from fluffle.aggregator.ledger.reader import LedgerReader
 from fluffle.broker.admin.federation_state import NEWER, FederationView
 from fluffle.broker.parts import Parts
@@ -19,7 +19,7 @@ from fluffle.schemas import DecodeError, GlobalModel, decode, tensors_sha256
 from fluffle.schemas.tensors import model_groups
 
 
-def wrong_at_broker(ledger: LedgerReader, view: FederationView) -> Iterator[str]:
+def broker_mismatches(ledger: LedgerReader, view: FederationView) -> Iterator[str]:
     """Yields each contradiction between the ledger and the newest model on the broker.
 
     view: the facts that were read from the broker before the ledger's snapshot began. A version is
@@ -89,7 +89,7 @@ def unpublished_end(ledger: LedgerReader, view: FederationView) -> str | None:
     )
 
 
-def seen_at_broker(ledger: LedgerReader, view: FederationView) -> Iterator[str]:
+def broker_facts(ledger: LedgerReader, view: FederationView) -> Iterator[str]:
     """Yields facts about the run that were read from the broker, and says which facts could not be
     read.
     """
@@ -127,7 +127,7 @@ def seen_at_broker(ledger: LedgerReader, view: FederationView) -> Iterator[str]:
 
 
 def _rejected(ledger: LedgerReader, there: int) -> str:
-    recorded = sum(rejected(ledger).values())
+    recorded = sum(rejections_by_reason(ledger).values())
     line = f"{there} messages are in the queue updates.rejected; this run rejected {recorded}"
     if there > recorded:
         return (

@@ -10,7 +10,7 @@ import json
 import math
 from collections.abc import Callable, Iterator
 
-from fluffle.aggregator.coordinator.admission import own_id
+from fluffle.aggregator.coordinator.admission import has_expected_id
 from fluffle.aggregator.coordinator.rejection_groups import REASONS
 from fluffle.aggregator.ledger.provenance import is_led_by_app
 from fluffle.aggregator.ledger.reader import LEDGER, LedgerReader
@@ -19,7 +19,7 @@ from fluffle.aggregator.strategies.extras import is_built_in
 from fluffle.aggregator.triggers.base import Held
 from fluffle.plugins.registry import TRIGGER
 from fluffle.schemas import ClientUpdate, DecodeError, Experiment, decode
-from fluffle.schemas.consistency.selection_and_trigger import UPDATES, own_one
+from fluffle.schemas.consistency.selection_and_trigger import UPDATES, make_built_in
 from fluffle.schemas.tables.participation import separation_of
 
 Check = Callable[[LedgerReader, Experiment], Iterator[str]]
@@ -88,7 +88,7 @@ def versions_say_what_they_are_made_of(
         " GROUP BY v.version"
     )
     table = experiment.aggregation
-    trigger = own_one(TRIGGER, "aggregation.trigger", table.trigger, table.trigger_parameters)
+    trigger = make_built_in(TRIGGER, "aggregation.trigger", table.trigger, table.trigger_parameters)
     full = "quorum" if table.trigger == UPDATES else "trigger"
     reasons = ["initial", "deadline", "absences", full]
     if not is_built_in(experiment):
@@ -174,7 +174,7 @@ def updates_are_ours(ledger: LedgerReader, experiment: Experiment) -> Iterator[s
         "SELECT update_id, turn, client, base_version, examples, version FROM updates"
     )
     for update_id, turn, client, base, examples, version in rows:
-        if not own_id(update_id, run_id, client, turn, base):
+        if not has_expected_id(update_id, run_id, client, turn, base):
             yield f"update {update_id} does not belong to turn {turn} of client {client}"
         if examples < 1 and version != 0:
             yield f"update {update_id} was trained on {examples} examples, but needs at least 1"
@@ -247,7 +247,7 @@ def clients_keep_their_distance(ledger: LedgerReader, experiment: Experiment) ->
         last[client] = version
 
 
-def residents_count_once(ledger: LedgerReader, experiment: Experiment) -> Iterator[str]:
+def sites_count_once(ledger: LedgerReader, experiment: Experiment) -> Iterator[str]:
     """Check that no site has two counted updates with the same base version."""
     rows = ledger.query(
         "SELECT client, base_version, COUNT(*) FROM updates WHERE client GLOB '*[^0-9]*'"

@@ -3,7 +3,7 @@
 A version depends only on the previous version, on its own updates, and on the order in which they
 were aggregated. So the replay must give the recorded bytes, even if the run had partial
 checkpoints, crashes and restarts. The bytes are the same only on a machine with the same processor
-family and NumPy (``arithmetic``). On other machines, the recomputed weights may differ by
+family and NumPy (``numeric_platform``). On other machines, the recomputed weights may differ by
 ``TOLERANCE`` from the weights that the run folder still has.
 """
 
@@ -19,18 +19,18 @@ from typing import Any
 
 import numpy as np
 
-from fluffle.aggregator.coordinator.admission import restored
+from fluffle.aggregator.coordinator.admission import restore_update
 from fluffle.aggregator.coordinator.client_selector import client_order
-from fluffle.aggregator.coordinator.lora_ranks import widened
+from fluffle.aggregator.coordinator.lora_ranks import pad_to_full_rank
 from fluffle.aggregator.disk_space import Disk
 from fluffle.aggregator.ledger.earlier import refuse_two_rules
-from fluffle.aggregator.ledger.experiment_record import arithmetic
+from fluffle.aggregator.ledger.experiment_record import numeric_platform
 from fluffle.aggregator.ledger.facts.epsilon import noise_of
 from fluffle.aggregator.ledger.provenance import CODE, changed_file, stages_of
 from fluffle.aggregator.ledger.reader import LedgerReader
 from fluffle.aggregator.ledger.strategy_cache import read_entries
-from fluffle.aggregator.ledger.update_archive import Place, read_kept
-from fluffle.aggregator.mapped_tensors import have_read
+from fluffle.aggregator.ledger.update_archive import ArchiveLocation, read_archived_update
+from fluffle.aggregator.mapped_tensors import release_pages
 from fluffle.aggregator.strategies.base import (
     State,
     Strategy,
@@ -40,18 +40,18 @@ from fluffle.aggregator.strategies.base import (
 )
 from fluffle.aggregator.strategies.extras import step_at, takes_any_extras, with_extras
 from fluffle.aggregator.strategies.methods.balanced.strategy import without_sites
-from fluffle.aggregator.strategies.registry import make_strategy, protected
+from fluffle.aggregator.strategies.registry import make_strategy, with_privacy
 from fluffle.base.sizes import human_bytes
 from fluffle.plugins.code_files import files_of, imported_from
 from fluffle.schemas import ClientUpdate, DecodeError, Experiment, Tensors, UserError, decode
-from fluffle.schemas.earlier import began_earlier
+from fluffle.schemas.earlier import is_legacy_record
 from fluffle.schemas.tensors import Array, spec, tensors_sha256
 
 #: The largest allowed difference on another machine, relative to the tensor's largest value.
 TOLERANCE = 1e-5
 
 
-class Wrong(Exception):
+class ReplayMismatch(Exception):
     """A version cannot be recomputed, or its recomputed weights differ. The text has the
     evidence, in one line.
     """
@@ -85,9 +85,9 @@ class ReplayResult:
         return (
             f"replayed {what}: {len(self.other_bytes)} versions are not byte for byte the same as "
             f"in the run. The first is version {self.other_bytes[0]}. This is normal, because the "
-            f"run was made on another kind of machine ({self.elsewhere}; here: {arithmetic()}). "
-            f"For {len(self.apart)} of these versions, the run's weights are still stored: the "
-            "replayed weights differ from them by at most "
+            f"run was made on another kind of machine ({self.elsewhere}; here: "
+            f"{numeric_platform()}). For {len(self.apart)} of these versions, the run's weights "
+            "are still stored: the replayed weights differ from them by at most "
             f"{max(self.apart.values(), default=0.0):.1e}"
         )
 
@@ -112,17 +112,17 @@ def replay(ledger: LedgerReader) -> ReplayResult:
     _refuse_two_strategies(ledger, experiment)
     done = ReplayResult()
     made_on = json.loads(ledger.meta["arithmetic"])
-    if made_on != [arithmetic()]:
+    if made_on != [numeric_platform()]:
         done.elsewhere = " and ".join(made_on)
     code = ledger.folder / CODE
     # The run's own disk may be read-only, or a running aggregator may need its space.
     disk = Disk(Path(tempfile.gettempdir()))
     try:
         with imported_from(code.absolute(), files_of([experiment.aggregation.strategy], code)):
-            strategy = make_strategy(experiment, code, began_earlier(ledger.meta), disk)
-            strategy = protected(strategy, experiment, *noise_of(ledger.meta, again=True))
+            strategy = make_strategy(experiment, code, is_legacy_record(ledger.meta), disk)
+            strategy = with_privacy(strategy, experiment, *noise_of(ledger.meta, again=True))
             _replay(ledger, experiment, strategy, done)
-    except Wrong as wrong:
+    except ReplayMismatch as wrong:
         done.problem = str(wrong)
     return done
 
@@ -156,7 +156,7 @@ def _replay(
                 given = {key: array.copy() for key, array in update.tensors.items()}
                 _compare(ledger, done, version, sha256, file, model_of(strategy.init(given)))
         else:
-            state = _folded(strategy, state, updates, experiment)
+            state = _accept_updates(strategy, state, updates, experiment)
             state = without_sites(state, departures.get(version - 1, ()))
             state = with_evaluations(strategy, state, ledger.heard(version))
             state = step_at(strategy, state, elapsed_s)
@@ -166,13 +166,13 @@ def _replay(
     buffer_file = ledger.meta.get("buffer_file")
     if versions and buffer_file and not ledger.has_moved_on():
         updates = _updates(ledger, done, facts, "u.disposition = 'buffered'")
-        state = _folded(strategy, state, updates, experiment)
+        state = _accept_updates(strategy, state, updates, experiment)
         sums = {k: a for k, a in state.items() if k.startswith("buffer/")}
         saved = {k: a for k, a in ledger.store.read(buffer_file).items() if k.startswith("buffer/")}
         saved |= read_entries(ledger.store, ledger.open_entry_files(), done.versions, on_disk=True)
         same = _hashes(sums) == _hashes(saved)
         if not same and not (done.elsewhere and _distance(sums, saved) <= TOLERANCE):
-            raise Wrong(
+            raise ReplayMismatch(
                 f"the sums in the open buffer differ from the sums of its updates: {buffer_file}"
             )
 
@@ -181,11 +181,11 @@ def _hashes(tensors: Tensors) -> dict[str, str]:
     hashes = {}
     for key, array in tensors.items():
         hashes[key] = tensors_sha256({key: array})
-        have_read([array])
+        release_pages([array])
     return hashes
 
 
-def _folded(
+def _accept_updates(
     strategy: Strategy,
     state: State,
     updates: Iterator[tuple[ClientUpdate, int]],
@@ -201,11 +201,11 @@ def _folded(
     any_extras = takes_any_extras(strategy, experiment)
     for update, staleness in order:
         wanted = with_extras(expected, update, steps) if any_extras else expected
-        sent, reason = restored(update, steps, wanted)
+        sent, reason = restore_update(update, steps, wanted)
         if reason is not None:
-            raise Wrong(f"update {update.update_id} cannot be aggregated: {reason}")
+            raise ReplayMismatch(f"update {update.update_id} cannot be aggregated: {reason}")
         if experiment.participation.lora_ranks:
-            sent = widened(sent, model)
+            sent = pad_to_full_rank(sent, model)
         state = strategy.accept(state, sent, staleness)
     return state
 
@@ -228,23 +228,23 @@ def _updates(
     )
     for update_id, client, turn, base_version, examples, staleness, *place in rows:
         if place[0] is None:
-            raise Wrong(f"update {update_id} was not archived")
-        body = read_kept(ledger.folder, Place(*place))
+            raise ReplayMismatch(f"update {update_id} was not archived")
+        body = read_archived_update(ledger.folder, ArchiveLocation(*place))
         if body is None:
-            raise Wrong(
+            raise ReplayMismatch(
                 f"update {update_id} is missing or damaged in {place[0]} at byte {place[1]}"
             )
         try:
             update = decode(body)
         except DecodeError as error:
-            raise Wrong(f"update {update_id} cannot be decoded: {error}") from error
+            raise ReplayMismatch(f"update {update_id} cannot be decoded: {error}") from error
         if not isinstance(update, ClientUpdate):
-            raise Wrong(
+            raise ReplayMismatch(
                 f"the archive has a message of type {update.type} instead of update {update_id}"
             )
         says = (update.update_id, update.client, update.turn, update.base_version, update.examples)
         if says != (update_id, client, turn, base_version, examples):
-            raise Wrong(
+            raise ReplayMismatch(
                 f"update {update_id} was archived as {says}, but the ledger describes it in "
                 "another way"
             )
@@ -257,14 +257,14 @@ def _updates(
 def _compare(
     ledger: LedgerReader, done: ReplayResult, version: int, sha256: str, file: str, model: Tensors
 ) -> None:
-    """Compare a version with its record. Raises: ``Wrong`` if there is a difference that is not
-    allowed.
+    """Compare a version with its record. Raises: ``ReplayMismatch`` if there is a difference that
+    is not allowed.
     """
     found = tensors_sha256(model)
     if found == sha256:
         return
     if not done.elsewhere:
-        raise Wrong(
+        raise ReplayMismatch(
             f"the replayed weights of version {version} have the hash {found[:16]}…, but the "
             f"ledger has the hash {sha256[:16]}…"
         )
@@ -273,7 +273,7 @@ def _compare(
         apart = _distance(model, model_of(ledger.store.read(file)))
         done.apart[version] = apart
         if not apart <= TOLERANCE:
-            raise Wrong(
+            raise ReplayMismatch(
                 f"the replayed weights of version {version} differ from the recorded weights by "
                 f"{apart:.1e}, but at most {TOLERANCE:.0e} is allowed"
             )
@@ -285,13 +285,13 @@ def _distance(a: Tensors, b: Tensors) -> float:
     """
     if spec(a) != spec(b):
         return float("inf")
-    return max((_apart(a[key], b[key]) for key in a if a[key].size), default=0.0)
+    return max((_relative_difference(a[key], b[key]) for key in a if a[key].size), default=0.0)
 
 
-def _apart(a: Array, b: Array) -> float:
+def _relative_difference(a: Array, b: Array) -> float:
     left = np.asarray(a, np.float64)
     right = np.asarray(b, np.float64)
     difference = float(np.abs(left - right).max())
     scale = float(np.abs(right).max())
-    have_read([a, b])
+    release_pages([a, b])
     return difference / scale if scale else difference

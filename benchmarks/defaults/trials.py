@@ -18,10 +18,10 @@ import numpy as np
 from federations import Federation
 
 from fluffle.aggregator.coordinator.coordinator import Coordinator
-from fluffle.aggregator.coordinator.effects import Assign, CallAt, Checkpoint, Publish, Reject
+from fluffle.aggregator.coordinator.effects import Assign, CallAt, Publish, Reject, ResumeState
 from fluffle.aggregator.strategies.registry import make_strategy
 from fluffle.schemas import ClientUpdate, Experiment, RunStamp
-from fluffle.schemas.messages import resident_update_id
+from fluffle.schemas.messages import site_update_id
 
 ROUNDS = 60
 #: The default ends early after about this many updates, or those of the rounds if they are more.
@@ -65,7 +65,7 @@ class DefaultRun:
         else:  # only tells the coordinator that the clients have speeds of their own
             tables["devices"] = {"seconds_per_example": 1.0}
         experiment = Experiment.model_validate(tables | more_tables)
-        self.coordinator = Coordinator(experiment, make_strategy(experiment), RUN, Checkpoint())
+        self.coordinator = Coordinator(experiment, make_strategy(experiment), RUN, ResumeState())
         self.absence = seconds * np.array(ABSENCES.get(federation.event, (0, 0)))
         #: For each site without work, the version that it has trained last.
         self.idle = dict.fromkeys(self.sites, -1)
@@ -113,7 +113,7 @@ class DefaultRun:
                         self.train(turn.client, turn.assignment_id, turn.turn)
         version = self.model.version
         for site in [site for site, last in self.idle.items() if last < version]:
-            self.train(site, resident_update_id(RUN.run_id, site, version, 0), 1)
+            self.train(site, site_update_id(RUN.run_id, site, version, 0), 1)
 
     def train(self, client: str, update_id: str, turn: int) -> None:
         federation = self.federation

@@ -21,7 +21,7 @@ from trials import ROUNDS, UPDATES, DefaultRun
 
 from fluffle.aggregator.coordinator.effects import MakeVersion
 from fluffle.schemas import ClientUpdate
-from fluffle.schemas.wire.stall_header import Stillness
+from fluffle.schemas.wire.stall_header import StallReport
 
 KINDS = ("hang", "leave", "few at work")
 #: The seconds between two reports of a training.
@@ -148,8 +148,8 @@ class TroubledRun(DefaultRun):
 
     def report(self, client: str):
         self.report_later(client)
-        stillness = Stillness(int(self.now - self.hangs_since[client]), self.trouble.tells)
-        return self.coordinator.on_report(client, self.now, stillness)
+        stall_report = StallReport(int(self.now - self.hangs_since[client]), self.trouble.tells)
+        return self.coordinator.on_report(client, self.now, stall_report)
 
     def tell_in(self, seconds: float, tell: Callable) -> None:
         heapq.heappush(self.signs, (self.now + seconds, next(self.order), tell))

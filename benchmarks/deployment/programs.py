@@ -18,7 +18,7 @@ import workload
 from processes import Processes
 
 import fluffle as fl
-from fluffle.aggregator.ledger.view import opened
+from fluffle.aggregator.ledger.view import open_ledger
 
 HERE = Path(__file__).parent
 CACHE = HERE.parents[1] / ".venv-peers"
@@ -58,7 +58,7 @@ def fluffle(processes: Processes, python: Path) -> None:
     versions = f"--set=experiment.versions={workload.rounds()}"
     run = processes.start(python, "-m", "fluffle", "run", HERE / "rounds.toml", *options, versions)
     processes.wait(lambda: run.poll() == 0)
-    with opened(out) as ledger:
+    with open_ledger(out) as ledger:
         times = ledger.query("SELECT made_at FROM versions WHERE version > 0 ORDER BY version")
     (processes.folder / "times").write_text("".join(f"{at}\n" for (at,) in times))
     tensors = fl.load(out).weights()

@@ -17,7 +17,7 @@ from pathlib import Path
 from processes import Failed, Processes
 
 import fluffle as fl
-from fluffle.aggregator.ledger.view import opened
+from fluffle.aggregator.ledger.view import open_ledger
 
 HERE = Path(__file__).resolve().parent
 WORKERS = 4
@@ -93,7 +93,7 @@ def measured(kind: str, clients: int, megabytes: float, commit: str | None = Non
         (weights,) = fl.load(folder / "run").weights().values()
         if abs(weights[0] - sum(range(1, ROUNDS + 1))) > 1e-4:
             sys.exit("a client has lost its state")
-        with opened(folder / "run") as ledger:
+        with open_ledger(folder / "run") as ledger:
             *_, (began,), (ended,) = ledger.query("SELECT made_at FROM versions ORDER BY version")
     memory = (f"{processes.peaks[role] / 1e6:.0f}" for role in ("aggregator", "worker", "broker"))
     stored = (f"{disk[place] / 1e9:.1f}" for place in ("run", "workers", "broker"))

@@ -17,7 +17,7 @@ from typing import Any
 import numpy as np
 
 from fluffle import Examples, Task
-from fluffle.plugins.user_code import give
+from fluffle.plugins.user_code import register_local_class
 from fluffle.schemas import Experiment, Plan
 from fluffle.worker.engines.device_choice import device_in_use
 from fluffle.worker.engines.registry import ENGINES, make_trainer
@@ -91,7 +91,7 @@ MODELS = {"small": Small, "resnet": Residual}
 def plan_of(task: type[Small], engine: str) -> Plan:
     training = {"epochs": 1, "batch_size": task.batch_size, "optimizer": "adam"}
     tables = {
-        "task": {"name": give(task), "clients": CLIENTS, "validation": 0.0},
+        "task": {"name": register_local_class(task), "clients": CLIENTS, "validation": 0.0},
         "training": {**training, "learning_rate": 0.001, "engine": engine},
     }
     return Plan.of(Experiment.model_validate(tables), "delta")

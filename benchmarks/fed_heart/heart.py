@@ -12,7 +12,7 @@ import numpy as np
 import pandas as pd
 
 import fluffle as fl
-from fluffle.worker.datasets.fed_heart import trains
+from fluffle.worker.datasets.fed_heart import training_mask
 from fluffle.worker.tasks.built_in.keras_tasks import HeartLr, standardised
 
 #: FLamby leaves out the next three columns, because they are mostly empty.
@@ -46,7 +46,7 @@ class RawFiles(fl.Task):
             drop_rows_with=["?"],
         )
         rows = pd.DataFrame(raw.x, columns=FEATURES).assign(ill=raw.y > 0, hospital=raw.owners)
-        is_training = rows.groupby("hospital").ill.transform(trains)
+        is_training = rows.groupby("hospital").ill.transform(training_mask)
         train = fl.read_frame(
             rows[is_training],
             target="ill",

@@ -13,7 +13,7 @@ import psutil
 from tasks import first_weights
 
 from fluffle.base.key_file import private_key
-from fluffle.base.signals import end, start
+from fluffle.base.signals import start_process, stop_processes
 from fluffle.base.toml_text import value_text
 from fluffle.broker import Envelope
 from fluffle.broker.admin.private_server import Node
@@ -52,8 +52,8 @@ class Site:
         self.leader.lead(60)
         self.leader.consume(100)
         words = ["site", "join", str(folder), "--stay"]
-        self.process = start("fluffle", words, folder / "log", environment)
-        stack.callback(end, [self.process], 30)
+        self.process = start_process("fluffle", words, folder / "log", environment)
+        stack.callback(stop_processes, [self.process], 30)
         self.await_line("waits for a model")
 
     def await_line(self, text):

@@ -13,8 +13,8 @@ import numpy as np
 
 from fluffle.schemas import Experiment, GlobalModel, Plan, RunStamp, transforms
 from fluffle.schemas.tensors import spec
-from fluffle.schemas.weights.model_differences import difference, put_together
-from fluffle.schemas.weights.rounded_model import as_received, packed
+from fluffle.schemas.weights.model_differences import apply_difference, difference
+from fluffle.schemas.weights.rounded_model import as_received, pack_model
 
 NAME = "trainable/0"
 
@@ -31,25 +31,25 @@ def jobs(megabytes: int, bits: int | str) -> dict[str, Callable[[], object]]:
     steps = plan.update or ()
     draws = transforms.Draws(rng, rng)
     update, _ = transforms.apply(steps, delta, draws, {})
-    base = packed(old)
+    base = pack_model(old)
     found: dict[str, Callable[[], object]] = {
         "pack an update": lambda: transforms.apply(steps, delta, draws, {}),
         "unpack an update": lambda: transforms.restore(steps, update, spec(delta)),
-        "pack a whole model": lambda: packed(new),
+        "pack a whole model": lambda: pack_model(new),
         "unpack a whole model": lambda: as_received(base),
     }
     if bits != "auto":
         return found
     whole = difference(base.tensors)
-    change = difference(packed(new).tensors, base.tensors)
+    change = difference(pack_model(new).tensors, base.tensors)
     return found | {
-        "pack a whole model": lambda: difference(packed(new).tensors),
+        "pack a whole model": lambda: difference(pack_model(new).tensors),
         "unpack a whole model": lambda: as_received(
-            old.model_copy(update={"tensors": put_together(whole)})
+            old.model_copy(update={"tensors": apply_difference(whole)})
         ),
-        "pack a difference": lambda: difference(packed(new).tensors, base.tensors),
+        "pack a difference": lambda: difference(pack_model(new).tensors, base.tensors),
         "unpack a difference": lambda: as_received(
-            new.model_copy(update={"tensors": put_together(change, base.tensors)})
+            new.model_copy(update={"tensors": apply_difference(change, base.tensors)})
         ),
     }
 

@@ -14,7 +14,7 @@ from network import LINKS
 from programs import Fluffle
 
 from fluffle.aggregator.ledger.facts.history import history
-from fluffle.aggregator.ledger.view import opened
+from fluffle.aggregator.ledger.view import open_ledger
 from fluffle.worker.devices.random_numbers import generator
 
 
@@ -40,7 +40,7 @@ def predict(program: Fluffle, folder: Path) -> workload.Reached | None:
     command = [sys.executable, "-m", "fluffle", "run", "run.toml", "--clock=virtual", "--out=run"]
     environment = os.environ | ENVIRONMENT | {"LINKS_FOLDER": str(folder)}
     subprocess.run(command, cwd=folder, env=environment, stdout=sys.stderr, check=True)
-    with opened(folder / "run") as ledger:
+    with open_ledger(folder / "run") as ledger:
         versions = history(ledger)
     size = 0
     for row in versions:

@@ -14,7 +14,7 @@ from federation import HERE, Federation
 from network import CENTRE
 
 import fluffle as fl
-from fluffle.aggregator.ledger.view import opened
+from fluffle.aggregator.ledger.view import open_ledger
 from fluffle.broker.admin.private_server import CONF, find_server
 from fluffle.schemas import UserError
 
@@ -137,7 +137,7 @@ class Fluffle(Program):
 
     def version(self, folder: Path, number: int) -> tuple[float, workload.Weights] | None:
         try:
-            with opened(folder / "run") as ledger:
+            with open_ledger(folder / "run") as ledger:
                 times = dict(ledger.query("SELECT version, made_at FROM versions"))
         except UserError:  # the aggregator is still starting
             return None

@@ -13,10 +13,10 @@ import sys
 import threading
 from pathlib import Path
 
-from fluffle.base.logs import installed
+from fluffle.base.logs import command_logging
 from fluffle.broker.rabbitmq.broker import RabbitMQBroker
 from fluffle.worker.engines.runtime import configure
-from fluffle.worker.services.answer_journal import Journal
+from fluffle.worker.services.answer_journal import AnswerJournal
 from fluffle.worker.services.client_state_store import ClientStates
 from fluffle.worker.services.shutdown import Shutdown
 from fluffle.worker.services.slot import SlotContext
@@ -30,7 +30,7 @@ def main() -> None:
     url, name, workers, journal = sys.argv[1], sys.argv[2], int(sys.argv[3]), Path(sys.argv[4])
     configure(os.cpu_count() or 1)
     broker = RabbitMQBroker(url, connect_timeout_s=_CONNECT_S)
-    kept, states = Journal(journal), ClientStates()
+    kept, states = AnswerJournal(journal), ClientStates()
     errors: list[BaseException] = []
 
     def work(worker: str) -> None:
@@ -58,5 +58,5 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    with installed("info", "text"):
+    with command_logging("info", "text"):
         main()

@@ -16,7 +16,7 @@ import numpy as np
 from sweep import Measured, Tables, merged, reached, sweep
 
 from fluffle import Examples, Task
-from fluffle.plugins.user_code import give
+from fluffle.plugins.user_code import register_local_class
 
 TARGET = 0.85
 SEEDS = (1, 2, 3)
@@ -129,7 +129,7 @@ def tables(method: str, seed: int, rate: float | None = None) -> Tables:
     task = type(f"Mirrored{rank}", (Mirrored,), {"rank": rank})
     own: Tables = {
         "experiment": {"seed": seed},
-        "task": {"name": give(task)},
+        "task": {"name": register_local_class(task)},
         "training": {"learning_rate": rate or chosen},
     }
     return merged(COMMON, own, sent)

@@ -237,12 +237,12 @@ class _Model:
 
         from fluffle.worker.tasks.registry import load_task
         from fluffle.worker.training.keras.building import seeded
-        from fluffle.worker.training.keras.weight_groups import travel_of
+        from fluffle.worker.training.keras.weight_groups import select_weights
 
         task = load_task(plan)
         with seeded(plan.seed):
             self._model = task.model()
-        self._travel = travel_of(plan.weights, self._model)
+        self._travel = select_weights(plan.weights, self._model)
         x, self._y = task.test()
         self._predict = tf.function(
             lambda: self._model(task.preprocess(x), training=False), autograph=False
@@ -253,14 +253,14 @@ class _Model:
         the client keeps its whole own model. With other methods, the client keeps only some
         weights, and takes all others from the global model.
         """
-        from fluffle.worker.training.keras.variables import parameters_of, values_of
+        from fluffle.worker.training.keras.variables import non_trainable_of, parameters_of
 
         ditto = "ditto/"
         own = {k.removeprefix(ditto): a for k, a in state.items() if k.startswith(ditto)}
         whole = own or tensors
         if self._travel is not None:
             whole = self._travel.inward(whole, state)
-        variables = [*parameters_of(self._model), *values_of(self._model)]
+        variables = [*parameters_of(self._model), *non_trainable_of(self._model)]
         for variable, value in zip(variables, whole.values(), strict=True):
             variable.assign(value)
         right = np.argmax(self._predict(), axis=1) == self._y

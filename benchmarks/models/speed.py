@@ -19,12 +19,12 @@ def plan_of(name: str) -> Any:
     """Returns the plan for a model's trainings, after registering its task."""
     from zoo import KINDS, task_of
 
-    from fluffle.plugins.user_code import give
+    from fluffle.plugins.user_code import register_local_class
     from fluffle.schemas import Experiment, Plan
 
     kind = KINDS[name]
     tables: dict[str, Any] = {
-        "task": {"name": give(task_of(kind, CLIENTS)), "clients": CLIENTS},
+        "task": {"name": register_local_class(task_of(kind, CLIENTS)), "clients": CLIENTS},
         "training": {"epochs": 1, "batch_size": kind.batch, "optimizer": "adam"},
     }
     return Plan.of(Experiment.model_validate(tables), "delta")

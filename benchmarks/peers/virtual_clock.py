@@ -14,7 +14,7 @@ import tempfile
 from pathlib import Path
 
 import fluffle as fl
-from fluffle.aggregator.ledger.view import opened
+from fluffle.aggregator.ledger.view import open_ledger
 
 CORES = int(sys.argv[2])
 UPDATES = int(sys.argv[3])
@@ -37,7 +37,7 @@ for variant in sys.argv[4:]:
     settings |= VARIANTS[variant]
 with tempfile.TemporaryDirectory() as folder:
     run = fl.run(sys.argv[1], out=f"{folder}/run", clock="virtual", progress=False, **settings)
-    with opened(run.folder) as ledger:
+    with open_ledger(run.folder) as ledger:
         made = ledger.query(
             "SELECT made_at, v.updates, AVG(json_extract(metrics, '$.loss')) FROM versions v"
             " JOIN updates USING (version) WHERE version GROUP BY version"

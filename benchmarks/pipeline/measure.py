@@ -18,7 +18,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from fluffle.aggregator.ledger.view import opened
+from fluffle.aggregator.ledger.view import open_ledger
 
 ROOT = Path(__file__).parents[2]
 SEED = str(ROOT / "experiments" / "seed.toml")
@@ -40,7 +40,7 @@ def run(*flags: str) -> dict[str, Any]:
     """
     with tempfile.TemporaryDirectory() as folder:
         output = _output([*FLUFFLE, "run", SEED, "--out", f"{folder}/out", "--json", *flags])
-        with opened(Path(folder, "out")) as ledger:
+        with open_ledger(Path(folder, "out")) as ledger:
             rows = ledger.query("SELECT SUM(train_s) / SUM(slot_s) FROM updates WHERE version > 1")
     return {**json.loads(output.splitlines()[-1]), "after_start": rows[0][0]}
 

@@ -7,7 +7,7 @@ import tempfile
 from workload import BATCH, CLIENTS, RATE, ROUNDS, examples, network, report
 
 import fluffle as fl
-from fluffle.aggregator.ledger.view import opened
+from fluffle.aggregator.ledger.view import open_ledger
 
 with tempfile.TemporaryDirectory() as folder:
     run = fl.run(
@@ -18,7 +18,7 @@ with tempfile.TemporaryDirectory() as folder:
         out=f"{folder}/run", progress=False,
         **{"evaluation.every_updates": 0, "task.validation": 0, "aggregation.deadline_s": 3600.0},
     )  # fmt: skip
-    with opened(run.folder) as ledger:
+    with open_ledger(run.folder) as ledger:
         made = ledger.query(
             "SELECT made_at, AVG(json_extract(metrics, '$.loss')) FROM versions"
             " JOIN updates USING (version) WHERE version GROUP BY version"

@@ -65,7 +65,7 @@ def measure(folder: Path, mode: str, way: str, seed: int) -> tuple[float, float]
 
 def main() -> None:
     """Print the table, with a row for each mechanism."""
-    tasks.use(f"{Path(__file__).with_name('digits_softmax.py')}:Digits", None)
+    tasks.set_local_task(f"{Path(__file__).with_name('digits_softmax.py')}:Digits", None)
     print("| mode | noise | accuracy (%) | epsilon |\n| --- | --- | --- | --- |")
     with tempfile.TemporaryDirectory() as root:
         for mode in MODES:

@@ -16,7 +16,7 @@ import numpy as np
 from distributed import LocalCluster
 
 import fluffle as fl
-from fluffle.aggregator.ledger.view import opened
+from fluffle.aggregator.ledger.view import open_ledger
 
 SLEEP_S = 0.2
 #: The size of the network in experiments/small-clients.toml.
@@ -64,7 +64,7 @@ def rate(kind: str, updates: int, **where: object) -> float:
             **settings,
             **where,
         )
-        with opened(run.folder) as ledger:
+        with open_ledger(run.folder) as ledger:
             made = ledger.query("SELECT made_at, updates FROM versions WHERE version ORDER BY 1")
     return sum(count for _, count in made[1:]) / (made[-1][0] - made[0][0])
 

@@ -14,7 +14,7 @@ import numpy as np
 
 from fluffle.schemas.metadata.column_mapping import TableMapping
 from fluffle.schemas.tables.columns import DeclaredColumn
-from fluffle.worker.files.scans.folder_check import fit_of_folder
+from fluffle.worker.files.scans.folder_check import match_folder
 
 CASES = (
     (200, (128, 128, 64)),
@@ -44,7 +44,7 @@ def measure(folder: Path, checks: bool) -> tuple[float, float]:
     """Returns the seconds, and the peak of the process's memory in MB."""
     began = time.process_time()
     if checks:
-        fit = fit_of_folder(folder, COLUMNS, TableMapping(columns=PATHS), lambda *_: None)
+        fit = match_folder(folder, COLUMNS, TableMapping(columns=PATHS), lambda *_: None)
         assert len(fit.kept) == fit.rows
     else:
         for file in folder.glob("*/*"):

@@ -66,9 +66,9 @@ def keras_fit(name: str) -> Callable[[], object]:
 
 def trainer(name: str, threads: int = 1) -> Callable[[], object]:
     """Measure one update on each of this many threads."""
-    from fluffle.worker.engines.tensorflow.trainer import Trainer
+    from fluffle.worker.engines.tensorflow.trainer import TensorFlowTrainer
 
-    return together([Trainer(plan_of(name)) for _ in range(threads)])
+    return together([TensorFlowTrainer(plan_of(name)) for _ in range(threads)])
 
 
 def on_jax(name: str, threads: int = 1) -> Callable[[], object]:
@@ -99,9 +99,9 @@ def together(trainers: Sequence[Any]) -> Callable[[], object]:
 
 def evaluation(name: str) -> Callable[[], object]:
     """Measure an evaluation on all 10,000 test images."""
-    from fluffle.worker.engines.tensorflow.trainer import Trainer
+    from fluffle.worker.engines.tensorflow.trainer import TensorFlowTrainer
 
-    one = Trainer(plan_of(name))
+    one = TensorFlowTrainer(plan_of(name))
     weights = one.initial()
     return lambda: one.evaluate(weights)
 
@@ -110,7 +110,7 @@ def streamed(name: str, read: Callable[[Any, Any, str], Any]) -> Callable[[], ob
     """Measure one update with examples from a ``tf.data`` stream."""
     import tensorflow as tf
 
-    from fluffle.plugins.user_code import give
+    from fluffle.plugins.user_code import register_local_class
     from fluffle.worker.data.nested_arrays import Examples
     from fluffle.worker.engines.tensorflow.streaming_trainer import StreamingTrainer
     from fluffle.worker.tasks.registry import TASKS, load_task
@@ -131,7 +131,7 @@ def streamed(name: str, read: Callable[[Any, Any, str], Any]) -> Callable[[], ob
             return Examples(x[:10], y[:10])
 
     plan = plan_of(name)
-    task = plan.task.model_copy(update={"name": give(Streamed)})
+    task = plan.task.model_copy(update={"name": register_local_class(Streamed)})
     one = StreamingTrainer(plan.model_copy(update={"task": task}))
     base = one.initial()
     kept = folder  # until this process ends

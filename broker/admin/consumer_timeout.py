@@ -25,17 +25,17 @@ DEFAULT_S = 1800.0
 _OF_QUEUES = (3, 12)
 
 
-def needed_s(experiment: Experiment) -> float:
+def required_timeout_s(experiment: Experiment) -> float:
     """Returns the ``consumer_timeout`` in seconds that all turns and updates of a run need."""
     return max(_turn_s(experiment), experiment.aggregation.hold_s)
 
 
-def setting(needed: float) -> str:
+def timeout_setting_ms(needed: float) -> str:
     """Returns ``consumer_timeout`` for rabbitmq.conf, in milliseconds: 10 % more than needed."""
     return str(round(max(DEFAULT_S, 1.1 * needed) * 1000))
 
 
-def too_short(experiment: Experiment, version: str) -> str | None:
+def timeout_warning(experiment: Experiment, version: str) -> str | None:
     """Returns a warning if a server's ``consumer_timeout`` may be too short for this experiment;
     otherwise None.
 
@@ -62,13 +62,13 @@ def too_short(experiment: Experiment, version: str) -> str | None:
     return (
         f"{key} is {unacked_s:g} s, but by default RabbitMQ {version} waits only "
         f"{allowed_s:g} s for the ack of a message. {consequence}. To allow more time, set "
-        f"consumer_timeout = {setting(needed_s(experiment))} in rabbitmq.conf"
+        f"consumer_timeout = {timeout_setting_ms(required_timeout_s(experiment))} in rabbitmq.conf"
     )
 
 
 def warn_if_too_short(experiment: Experiment, port: AggregatorPort) -> None:
-    """If the port is connected to RabbitMQ, log the warning of ``too_short`` for its server."""
-    if isinstance(port, Port) and (warning := too_short(experiment, port.server_version)):
+    """If the port is connected to RabbitMQ, log the ``timeout_warning`` for its server."""
+    if isinstance(port, Port) and (warning := timeout_warning(experiment, port.server_version)):
         _log.warning(warning)
 
 

@@ -23,7 +23,7 @@ SITE_LIMITS = {"max-connections": 4 * MAX_FEDERATIONS, "max-channels": 16 * MAX_
 
 
 @dataclass(frozen=True)
-class Policy:
+class QueuePolicy:
     """Limits that the broker applies to queues with certain names, whoever declares the queue."""
 
     name: str
@@ -34,7 +34,7 @@ class Policy:
     kind: Literal["operator_policy", "policy"] = "operator_policy"
 
 
-def policies_of(federations: Sequence[str]) -> list[Policy]:
+def policies_of(federations: Sequence[str]) -> list[QueuePolicy]:
     """Returns the limits of queues that workers and sites may declare themselves."""
     policies = []
     for federation in federations:
@@ -58,12 +58,12 @@ def policies_of(federations: Sequence[str]) -> list[Policy]:
         # The slots of a worker may all wait for a state at the same time.
         many_bytes = {"max-length-bytes": UPDATES_MAX_BYTES}
         policies += [
-            Policy(f"{federation}-mailboxes", mailboxes, one_model, priority=1),
-            Policy(f"{federation}-streams", mailboxes, few_bytes),
-            Policy(f"{federation}-streams", mailboxes, short_stream, kind="policy"),
-            Policy(f"{federation}-states", rf"^{name}\.states\..*$", many_bytes),
-            Policy(f"{federation}-events", rf"^{name}\.events$", few_bytes),
-            Policy(f"{federation}-rejected", rf"^{name}\.updates\.rejected$", one_week),
+            QueuePolicy(f"{federation}-mailboxes", mailboxes, one_model, priority=1),
+            QueuePolicy(f"{federation}-streams", mailboxes, few_bytes),
+            QueuePolicy(f"{federation}-streams", mailboxes, short_stream, kind="policy"),
+            QueuePolicy(f"{federation}-states", rf"^{name}\.states\..*$", many_bytes),
+            QueuePolicy(f"{federation}-events", rf"^{name}\.events$", few_bytes),
+            QueuePolicy(f"{federation}-rejected", rf"^{name}\.updates\.rejected$", one_week),
         ]
     return policies
 
@@ -138,7 +138,7 @@ def _exchange(name: str, vhost: str, kind: str) -> dict[str, Any]:
     }
 
 
-def _value(policy: Policy) -> dict[str, Any]:
+def _value(policy: QueuePolicy) -> dict[str, Any]:
     return {
         "pattern": policy.pattern,
         "apply-to": "queues",

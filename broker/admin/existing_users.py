@@ -14,7 +14,7 @@ from fluffle.base.errors import UserError
 from fluffle.broker.admin.management_api import Management
 
 
-def name_exists(name: str, certificate: bool = False) -> str:
+def name_taken_error(name: str, certificate: bool = False) -> str:
     """Returns the error for a user name that already exists on the broker, and may belong to
     another application.
 
@@ -33,7 +33,7 @@ def name_exists(name: str, certificate: bool = False) -> str:
     )
 
 
-def beside_others(
+def merge_existing_users(
     management: Management,
     definitions: Mapping[str, Any],
     passwords: Mapping[str, str],
@@ -55,7 +55,7 @@ def beside_others(
             continue
         keys = ["tags"] if name in redraw else ["tags", "password_hash", "hashing_algorithm"]
         if name not in redraw and not _is_password(passwords[name], existing):
-            raise UserError(name_exists(name, certificate=not passwords[name]))
+            raise UserError(name_taken_error(name, certificate=not passwords[name]))
         users.append({**user, **{key: existing[key] for key in keys}})
     permissions = [_with_earlier(management, new) for new in definitions["permissions"]]
     return {**definitions, "users": users, "permissions": permissions}

@@ -17,11 +17,11 @@ from pika.exceptions import ConnectionClosedByBroker
 from pika.spec import INTERNAL_ERROR, Basic, BasicProperties
 
 from fluffle.broker.admin.session import NoAnswer, Session, count, open_session
-from fluffle.broker.memory_queues import Newest
+from fluffle.broker.memory_queues import NewestModelQueue
 from fluffle.broker.rabbitmq.amqp import message_properties
 from fluffle.broker.topology import Topology
 from fluffle.broker.transport import Envelope
-from fluffle.schemas.wire.run_status import RunStatus, glimpse_of
+from fluffle.schemas.wire.run_status import RunStatus, parse_run_status
 
 #: If new models arrive all the time, this text says what was not read.
 NEWER = "models newer than this one"
@@ -66,7 +66,7 @@ def inspect_federation(url: str, federation: str = "fluffle") -> FederationView:
     return view
 
 
-def last_glimpse(url: str, federation: str = "fluffle") -> RunStatus | None:
+def read_last_status(url: str, federation: str = "fluffle") -> RunStatus | None:
     """Returns the newest state of the run. The leader publishes this state for programs that show
     it. Returns None if the broker has no such state, or if this user may not read it.
 
@@ -75,7 +75,9 @@ def last_glimpse(url: str, federation: str = "fluffle") -> RunStatus | None:
     names = Topology(federation)
     statuses: list[RunStatus | None] = []
     with open_session(url, names, "status") as session:
-        _read_end(session, names.status.name, lambda _, body: statuses.append(glimpse_of(body)))
+        _read_end(
+            session, names.status.name, lambda _, body: statuses.append(parse_run_status(body))
+        )
     return next((status for status in reversed(statuses) if status is not None), None)
 
 
@@ -120,7 +122,7 @@ def _is_led(session: Session, queue: str, view: FederationView) -> bool | None:
 
 def _newest(session: Session, stream: str, view: FederationView) -> Envelope | None:
     """Returns the newest model that arrived in time."""
-    newest = Newest()
+    newest = NewestModelQueue()
     refusal, waiting, keeps_growing = _read_end(
         session,
         stream,

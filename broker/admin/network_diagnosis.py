@@ -91,8 +91,8 @@ class Route:
             link = socket.create_connection((first.host, first.port), _ANSWER_S)
         except OSError as error:
             cause = (
-                f"no connection to {where} ({error_messages.describe(error)}): a firewall blocks it, or "
-                f"the {'proxy' if proxy else 'broker'} does not run"
+                f"no connection to {where} ({error_messages.describe(error)}): a firewall blocks "
+                f"it, or the {'proxy' if proxy else 'broker'} does not run"
             )
             request = f"Please allow outgoing TCP connections from {self._machine} to {where}."
             raise HopFailed("proxy" if proxy else "TCP", cause, IT, request) from None

@@ -18,7 +18,7 @@ from pika.exceptions import AMQPError, ChannelClosedByBroker, NackError, Unrouta
 from fluffle.broker.admin.session import NoAnswer, Session, open_session
 from fluffle.broker.errors import AccessRefused, BrokerUnreachable
 from fluffle.broker.rabbitmq.amqp import message_properties
-from fluffle.broker.rabbitmq.amqp.pika_internals import bound_blocking
+from fluffle.broker.rabbitmq.amqp.pika_internals import limit_blocking_body_size
 from fluffle.broker.rabbitmq.site_letters import BOOKMARK
 from fluffle.broker.topology import Queue, Topology
 from fluffle.broker.transport import Envelope
@@ -109,7 +109,7 @@ class _Office:
         bookmark = secrets.token_hex(8)
         self.append(stream, Envelope(b"", BOOKMARK, bookmark))
         channel = self._channel
-        bound_blocking(channel, MAX_LETTER_BYTES)
+        limit_blocking_body_size(channel, MAX_LETTER_BYTES)
         channel.basic_qos(prefetch_count=_AHEAD)
         has_read_all = False
         heard_at = time.monotonic()

@@ -25,7 +25,7 @@ class Rights:
     read: str
 
 
-def united(all_of: Sequence[Rights]) -> Rights:
+def merge_rights(all_of: Sequence[Rights]) -> Rights:
     """Returns rights that include all these rights. A user with several roles needs such combined
     rights, because RabbitMQ stores only one set of rights for each user and virtual host.
     """
@@ -53,7 +53,7 @@ _STREAMS = ("status", "ledger", "to-sites", "from-sites")
 WATCHED = ("assignments", "updates", "updates.rejected", "events")
 
 
-def of_aggregator(names: Topology, helper: bool = False) -> Rights:
+def aggregator_rights(names: Topology, helper: bool = False) -> Rights:
     """Returns the rights of an aggregator. An aggregator makes all shared queues and exchanges. It
     can publish models and turns, but cannot send updates.
 
@@ -69,12 +69,12 @@ def of_aggregator(names: Topology, helper: bool = False) -> Rights:
     )
 
 
-def of_helper(names: Topology) -> Rights:
+def helper_rights(names: Topology) -> Rights:
     """Returns the rights of a helper: read requests and answer them, but read no other messages."""
     return Rights("^$", _any(names, "helper"), _any(names, "unmask"))
 
 
-def of_aggregator_of_declared(names: Topology, helper: bool = False) -> Rights:
+def passive_aggregator_rights(names: Topology, helper: bool = False) -> Rights:
     """Returns the rights of an aggregator on a broker where only the operators declare queues.
     The aggregator declares only the queue that decides which aggregator leads.
 
@@ -82,7 +82,7 @@ def of_aggregator_of_declared(names: Topology, helper: bool = False) -> Rights:
     If the aggregator had no right on the queue, RabbitMQ 4.3 would hide the queue from it. If the
     aggregator had the right to read the queue, it could also purge the queue.
 
-    helper: as for ``of_aggregator``.
+    helper: as for ``aggregator_rights``.
     """
     writes = ["global-model", "assign", "dead-letter", "updates.rejected", "aggregator", "states"]
     reads = [
@@ -107,21 +107,21 @@ def of_aggregator_of_declared(names: Topology, helper: bool = False) -> Rights:
     )
 
 
-def of_evaluator(names: Topology) -> Rights:
+def evaluator_rights(names: Topology) -> Rights:
     """Returns the rights of an evaluator: read models and the states of pooled clients, and send
     evaluations, but take no turns.
     """
     return _worker(names, r"evaluator-.*", reads_states=True)
 
 
-def of_pool_worker(names: Topology) -> Rights:
+def pool_worker_rights(names: Topology) -> Rights:
     """Returns the rights of an ordinary worker. An ordinary worker reads models, turns and states,
     and sends updates. All ordinary workers share one user.
     """
     return _worker(names, r"worker-.*", "assignments", "turn-parts", reads_states=True)
 
 
-def of_resident(names: Topology, client: str) -> Rights:
+def site_rights(names: Topology, client: str) -> Rights:
     """Returns the rights of a site. A site reads models and the organiser's letters, and sends
     under its own name. A site cannot read the queue of turns, because the right to read a queue
     also allows purging it.
@@ -129,7 +129,7 @@ def of_resident(names: Topology, client: str) -> Rights:
     return _worker(names, rf"{_literal(client)}\..*", "to-sites")
 
 
-def of_onlooker(names: Topology) -> Rights:
+def monitor_rights(names: Topology) -> Rights:
     """Returns the rights of a user for status displays. The user can read the state of a run and
     the lengths of queues, but cannot change anything.
 
@@ -140,7 +140,7 @@ def of_onlooker(names: Topology) -> Rights:
     return Rights("^$", _any(names, *WATCHED), _any(names, "status"))
 
 
-def of_admin() -> Rights:
+def admin_rights() -> Rights:
     """Returns an administrator's rights: see everything in RabbitMQ's UI, but change nothing."""
     return Rights("^$", "^$", ".*")
 

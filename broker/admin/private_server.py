@@ -143,8 +143,8 @@ class Node:
         self._has_guest = (
             any((self.folder / "data").iterdir()) and not (self.folder / "password").exists()
         )
-        self._password = _drawn(self.folder / "password")
-        _drawn(self.folder / ".erlang.cookie")
+        self._password = _load_or_create_secret(self.folder / "password")
+        _load_or_create_secret(self.folder / ".erlang.cookie")
         lines |= {"default_user": USER, "default_pass": self._password}
         if users:
             lines["load_definitions"] = self._define(users)
@@ -189,7 +189,7 @@ class Node:
         while not self._answers():
             if self._process.poll() is not None or time.monotonic() > deadline:
                 self.kill()
-                raise BrokerUnreachable(self._why_not(log))
+                raise BrokerUnreachable(self._start_failure_text(log))
             if self._has_guest and self._listens():
                 self._replace_guest()
             time.sleep(0.05)
@@ -291,7 +291,7 @@ class Node:
         self.ctl("delete_user", "guest")
         self._has_guest = False
 
-    def _why_not(self, log: Path) -> str:
+    def _start_failure_text(self, log: Path) -> str:
         log_text = log.read_text(errors="replace") if log.exists() else ""
         if "required feature flag" in log_text:
             return (
@@ -312,7 +312,7 @@ class Node:
         return True
 
 
-def _drawn(file: Path) -> str:
+def _load_or_create_secret(file: Path) -> str:
     """Returns the secret in a file that only its owner can read. A new file gets a new secret."""
     if not file.exists():
         _write(file, secrets.token_hex(24))

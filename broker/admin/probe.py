@@ -25,7 +25,7 @@ _NOBODY = "doctor"
 
 
 @dataclass(frozen=True)
-class Probe:
+class BrokerProbe:
     """What a short test has found out about a broker."""
 
     where: str
@@ -46,7 +46,7 @@ class Probe:
     takes_asked: bool | None = None
 
 
-def probe(url: str, federation: str = "fluffle", size: int = 0) -> Probe:
+def probe(url: str, federation: str = "fluffle", size: int = 0) -> BrokerProbe:
     """Test whether Fluffle can use a broker. The test takes a few seconds at most.
 
     size: also test whether the broker accepts a message of this many bytes.
@@ -54,11 +54,11 @@ def probe(url: str, federation: str = "fluffle", size: int = 0) -> Probe:
     """
     names = Topology(federation)
     with open_session(url, names, "doctor") as session:
-        findings = _look(session, names)
+        findings = _probe_session(session, names)
         return _try_size(session, names, findings, size) if size else findings
 
 
-def _try_size(session: Session, names: Topology, seen: Probe, size: int) -> Probe:
+def _try_size(session: Session, names: Topology, seen: BrokerProbe, size: int) -> BrokerProbe:
     """Test whether the broker accepts a message of this size. No queue receives the message. The
     broker checks the size first, even if the exchange does not exist.
     """
@@ -79,7 +79,7 @@ def _limit_in(refusal: str | None) -> int | None:
     return int(limit[1]) if limit else None
 
 
-def _look(session: Session, names: Topology) -> Probe:
+def _probe_session(session: Session, names: Topology) -> BrokerProbe:
     ask = session.ask
     user = session.user
     depths: list[int] = []
@@ -108,7 +108,7 @@ def _look(session: Session, names: Topology) -> Probe:
         refusal = ask(large)
         takes_large = refusal is None
         largest = _limit_in(refusal)
-    return Probe(
+    return BrokerProbe(
         where=session.where,
         user=user,
         version=str(server_properties(session.connection).get("version", "?")),

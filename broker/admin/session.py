@@ -18,10 +18,10 @@ from pika.exceptions import (
 )
 
 from fluffle.broker.errors import BrokerUnreachable, PublishersBlocked
-from fluffle.broker.rabbitmq.amqp.base_port import Settings
-from fluffle.broker.rabbitmq.amqp.connection import where_of
+from fluffle.broker.rabbitmq.amqp.base_port import ConnectionSettings
+from fluffle.broker.rabbitmq.amqp.connection import describe_hosts
 from fluffle.broker.rabbitmq.amqp.error_messages import describe, refusal_of, root_cause
-from fluffle.broker.rabbitmq.amqp.pika_internals import Connection, abort, loop_of
+from fluffle.broker.rabbitmq.amqp.pika_internals import TolerantConnection, abort, loop_of
 from fluffle.broker.topology import Topology
 
 #: How long to wait for an answer, in seconds: longer than any answer takes, but not too long for a
@@ -69,7 +69,7 @@ class Session:
         Raises: NoAnswer. If the broker did not answer an earlier action, NoAnswer is raised at
         once.
         """
-        with self._in_time(seconds):
+        with self._time_limit(seconds):
             channel = self.connection.channel()
             channel.confirm_delivery()
             try:
@@ -84,13 +84,13 @@ class Session:
     def close(self) -> None:
         """Close the connection: cleanly if the broker answers, otherwise at once."""
         if self.connection.is_open:
-            with suppress(NoAnswer), self._in_time():
+            with suppress(NoAnswer), self._time_limit():
                 self.connection.close()
         if self._useless:
             abort(self.connection)
 
     @contextmanager
-    def _in_time(self, seconds: float | None = None) -> Iterator[None]:
+    def _time_limit(self, seconds: float | None = None) -> Iterator[None]:
         """Limit the time of a call. pika waits forever, unless an exception ends its loop."""
         if self._useless:
             raise NoAnswer
@@ -116,18 +116,20 @@ def open_session(
     login_s: how long a busy broker may take to let this user in. Default: twice ``ANSWER_S``.
     Raises: UserError if the URL is invalid; BrokerUnreachable; AccessRefused.
     """
-    settings = Settings(url, names, None, ANSWER_S, 20)
+    settings = ConnectionSettings(url, names, None, ANSWER_S, 20)
     hosts = [host.current() for host in settings.credentials(name)]
     for host in hosts:
         host.socket_timeout = ANSWER_S
         host.blocked_connection_timeout = ANSWER_S / 2  # reported before NoAnswer
         host.stack_timeout = login_s or 2 * ANSWER_S
-    where = where_of(hosts)
+    where = describe_hosts(hosts)
     user = getattr(hosts[0].credentials, "username", "")
     logging.getLogger("pika").setLevel(logging.CRITICAL)  # its errors are reported below
     session = None
     try:
-        session = Session(pika.BlockingConnection(hosts, _impl_class=Connection), where, user)
+        session = Session(
+            pika.BlockingConnection(hosts, _impl_class=TolerantConnection), where, user
+        )
         yield session
         session.close()
     except NoAnswer as error:

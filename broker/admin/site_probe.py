@@ -63,10 +63,10 @@ def measure(session: Session, names: Topology, site: str, max_bytes: int) -> Spe
         channel.queue_declare(own, exclusive=True)
         channel.exchange_declare(own, auto_delete=True)
         channel.queue_bind(own, own, _KEY)
-        round_trip_s = min(*_there_and_back(channel, own, 0), *_there_and_back(channel, own, 0))
+        round_trip_s = min(*_time_round_trip(channel, own, 0), *_time_round_trip(channel, own, 0))
         size = min(_FIRST_BYTES, max_bytes)
         while size <= max_bytes:
-            up_s, down_s = _there_and_back(channel, own, size)
+            up_s, down_s = _time_round_trip(channel, own, size)
             speeds.append(Speed(size / down_s, size / up_s, round_trip_s))
             if max(up_s, down_s) > _ENOUGH_S:
                 break
@@ -78,7 +78,7 @@ def measure(session: Session, names: Topology, site: str, max_bytes: int) -> Spe
     return speeds[-1]
 
 
-def _there_and_back(channel: BlockingChannel, queue: str, size: int) -> tuple[float, float]:
+def _time_round_trip(channel: BlockingChannel, queue: str, size: int) -> tuple[float, float]:
     """Returns the seconds in which this many bytes reach the queue, and in which they return."""
     body = os.urandom(size)
     began = time.perf_counter()

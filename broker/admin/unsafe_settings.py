@@ -17,7 +17,7 @@ from fluffle.base.errors import UserError
 from fluffle.broker.admin.management_api import Management
 from fluffle.broker.admin.queue_policies import Policies
 from fluffle.broker.errors import AccessRefused, BrokerUnreachable
-from fluffle.broker.rabbitmq.amqp.broker_url import alternatives, parameters_of
+from fluffle.broker.rabbitmq.amqp.broker_url import parameters_of, split_cluster_url
 from fluffle.broker.topology import (
     DELIVERY_LIMIT,
     MODEL_PARTS_MAX_BYTES,
@@ -87,7 +87,7 @@ _TURNS = _always("when the queue is full, turns are lost")
 
 def api_of(url: str) -> str:
     """Returns the usual URL of this broker's management API."""
-    broker = parameters_of(alternatives(url)[0])
+    broker = parameters_of(split_cluster_url(url)[0])
     user = getattr(broker.credentials, "username", "")
     password = getattr(broker.credentials, "password", "")
     host = f"[{broker.host}]" if ":" in broker.host else broker.host
@@ -95,7 +95,7 @@ def api_of(url: str) -> str:
     return f"{scheme}://{quote(user, safe='')}:{quote(password, safe='')}@{host}:{port}"
 
 
-def dangers(management: Management, federation: str, vhost: str) -> list[str]:
+def find_unsafe_settings(management: Management, federation: str, vhost: str) -> list[str]:
     """Returns one line for each dangerous setting that was found, with the remedy.
 
     Raises: AccessRefused, BrokerUnreachable, UserError.

@@ -11,20 +11,20 @@ from pathlib import Path
 
 from fluffle.broker.errors import LeadershipLost
 from fluffle.broker.parts import MIN_PART_BYTES
-from fluffle.broker.rabbitmq.amqp.base_port import Port, Settings
+from fluffle.broker.rabbitmq.amqp.base_port import ConnectionSettings, Port
 from fluffle.broker.rabbitmq.amqp.consumer import Consumer
 from fluffle.broker.rabbitmq.amqp.publisher import Publisher
 from fluffle.broker.rabbitmq.helper_port import HelperQueues
-from fluffle.broker.rabbitmq.leader.context import ANSWER_S, Lead
+from fluffle.broker.rabbitmq.leader.context import ANSWER_S, LeaderContext
 from fluffle.broker.rabbitmq.leader.election import LeaderLock
 from fluffle.broker.rabbitmq.leader.replication_log import RabbitMQLog
-from fluffle.broker.rabbitmq.leader.status_stream import Board
-from fluffle.broker.rabbitmq.leader.topology_repair import Caretaker, Declarations
+from fluffle.broker.rabbitmq.leader.status_stream import StatusStream
+from fluffle.broker.rabbitmq.leader.topology_repair import Declarations, TopologyRepair
 from fluffle.broker.rabbitmq.transfers.client_states import StateSender
-from fluffle.broker.rabbitmq.transfers.model_sender import ModelStore
+from fluffle.broker.rabbitmq.transfers.model_sender import ModelSender
 from fluffle.broker.rabbitmq.transfers.parts_stream import PartsStream
 from fluffle.broker.rabbitmq.transfers.slow_downloads import POSITION
-from fluffle.broker.rabbitmq.transfers.update_receiver import Part, Transfer, UpdatesInParts
+from fluffle.broker.rabbitmq.transfers.update_receiver import Transfer, UpdatePart, UpdateReceiver
 from fluffle.broker.topology import REJECTED_TTL_S
 from fluffle.broker.transport import Delivery, Envelope
 from fluffle.schemas.codec import MAX_BODY_BYTES
@@ -46,7 +46,7 @@ _NAME_BYTES = 255
 class RabbitMQAggregatorPort(Port):
     """An aggregator's two connections to the broker. ``AggregatorPort`` describes the methods."""
 
-    def __init__(self, settings: Settings, folder: Path | None = None) -> None:
+    def __init__(self, settings: ConnectionSettings, folder: Path | None = None) -> None:
         """folder: as ``Broker.aggregator``. Raises: BrokerUnreachable, AccessRefused."""
         super().__init__(settings, "aggregator")
         self._lock = LeaderLock(self._consuming, self._publishing, self._topology.aggregator)
@@ -58,7 +58,7 @@ class RabbitMQAggregatorPort(Port):
             self._check_lead,
             self._declarations,
         )
-        self._lead = Lead(
+        self._lead = LeaderContext(
             consuming=self._consuming,
             publishing=self._publishing,
             topology=self._topology,
@@ -67,9 +67,9 @@ class RabbitMQAggregatorPort(Port):
             user=self.user,
             check=self._check_lead,
         )
-        self._models = ModelStore(self._lead, self._publisher)
+        self._models = ModelSender(self._lead, self._publisher)
         self._turn_parts = PartsStream(self._lead, self._topology.turn_parts)
-        self._board = Board(self._publishing, self._topology)
+        self._board = StatusStream(self._publishing, self._topology)
         self._states = StateSender(self._lead)
         helper = HelperQueues(self._lead)
         # The following methods of ``AggregatorPort`` are implemented by other objects of this port.
@@ -84,7 +84,7 @@ class RabbitMQAggregatorPort(Port):
         self._led = False
         self._updates: Consumer | None = None
         self._events: Consumer | None = None
-        self._in_parts = UpdatesInParts(self._consuming, self._topology, folder)
+        self._in_parts = UpdateReceiver(self._consuming, self._topology, folder)
         self._consuming.attach(self._lock.link_up)
 
     def lead(self, timeout_s: float) -> bool:
@@ -101,8 +101,8 @@ class RabbitMQAggregatorPort(Port):
             self._led = True
             if begins:
                 self._publishing.attach(self._publisher.link_up)
-                caretaker = Caretaker(self._publishing, self._declarations)
-                self._publishing.attach(caretaker.link_up)
+                topology_repair = TopologyRepair(self._publishing, self._declarations)
+                self._publishing.attach(topology_repair.link_up)
                 self._publishing.attach(self._board.link_up)
             self._wait_for(lambda: self._publisher.ready)
             if begins:  # the consumer of parts binds its queue to the new exchange
@@ -188,7 +188,7 @@ class RabbitMQAggregatorPort(Port):
             left_s = until - time.monotonic()
             with self._changed:
                 arrival = self._changed.wait_for(self._next, max(0.0, min(left_s, _LOOK_UP_S)))
-            if isinstance(arrival, Part):
+            if isinstance(arrival, UpdatePart):
                 self._in_parts.keep(arrival.received)
                 if left_s <= 0:
                     return None
@@ -243,7 +243,7 @@ class RabbitMQAggregatorPort(Port):
         """
         return RabbitMQLog(self._lead, after, self._check)
 
-    def _next(self) -> Delivery | Part | None:
+    def _next(self) -> Delivery | UpdatePart | None:
         self._check_lead()
         if self._events is None or self._updates is None:
             return None

@@ -6,7 +6,7 @@ import logging
 from pathlib import Path
 
 from fluffle.broker.rabbitmq.aggregator_port import RabbitMQAggregatorPort
-from fluffle.broker.rabbitmq.amqp.base_port import Settings
+from fluffle.broker.rabbitmq.amqp.base_port import ConnectionSettings
 from fluffle.broker.rabbitmq.amqp.error_messages import unsupported_streams
 from fluffle.broker.rabbitmq.helper_port import RabbitMQHelperPort
 from fluffle.broker.rabbitmq.worker_port import RabbitMQWorkerPort
@@ -36,7 +36,7 @@ class RabbitMQBroker:
         are retried without a limit.
         heartbeat_s: a connection that is silent for twice this time is considered dead.
         """
-        self._settings = Settings(
+        self._settings = ConnectionSettings(
             url, Topology(federation), role_name, connect_timeout_s, heartbeat_s
         )
 

@@ -6,10 +6,10 @@ from functools import partial
 
 from pika.channel import Channel
 
-from fluffle.broker.rabbitmq.amqp.base_port import Port, Settings
+from fluffle.broker.rabbitmq.amqp.base_port import ConnectionSettings, Port
 from fluffle.broker.rabbitmq.amqp.consumer import Consumer
 from fluffle.broker.rabbitmq.amqp.publisher import Publisher
-from fluffle.broker.rabbitmq.leader.context import Lead
+from fluffle.broker.rabbitmq.leader.context import LeaderContext
 from fluffle.broker.transport import Delivery, Envelope
 
 
@@ -21,7 +21,7 @@ class RabbitMQHelperPort(Port):
     opens them again.
     """
 
-    def __init__(self, settings: Settings) -> None:
+    def __init__(self, settings: ConnectionSettings) -> None:
         """Raises: BrokerUnreachable, AccessRefused."""
         super().__init__(settings, "helper")
         find = partial(Channel.exchange_declare, exchange=self._topology.helper, passive=True)
@@ -43,7 +43,7 @@ class RabbitMQHelperPort(Port):
 class HelperQueues:
     """Sends a leader's requests, and receives the masks. The first request declares the queues."""
 
-    def __init__(self, lead: Lead) -> None:
+    def __init__(self, lead: LeaderContext) -> None:
         self._lead = lead
         self._masks = Consumer(lead.consuming, self._make_helpers, 1)
         self._asking: Publisher | None = None

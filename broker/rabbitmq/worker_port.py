@@ -18,21 +18,21 @@ from fluffle.broker.parts import (
     Parts,
     ReceivedParts,
     is_large,
-    joined,
+    reassemble_message,
 )
-from fluffle.broker.rabbitmq.amqp.base_port import Port, Settings
+from fluffle.broker.rabbitmq.amqp.base_port import ConnectionSettings, Port
 from fluffle.broker.rabbitmq.amqp.consumer import Consumer
 from fluffle.broker.rabbitmq.amqp.pika_internals import socket_of
 from fluffle.broker.rabbitmq.amqp.publisher import Publisher
 from fluffle.broker.rabbitmq.site_letters import RabbitMQLetterbox
 from fluffle.broker.rabbitmq.transfers.client_states import StateReceiver
-from fluffle.broker.rabbitmq.transfers.model_receiver import ModelsInParts
+from fluffle.broker.rabbitmq.transfers.model_receiver import ModelReceiver
 from fluffle.broker.rabbitmq.transfers.parts_download import Download
 from fluffle.broker.rabbitmq.transfers.update_sender import Upload
 from fluffle.broker.topology import Queue
 from fluffle.broker.transport import Delivery, Envelope
-from fluffle.schemas.messages import ClientUpdate, order
-from fluffle.schemas.wire.transfer_progress import Progress
+from fluffle.schemas.messages import ClientUpdate, model_order
+from fluffle.schemas.wire.transfer_progress import TransferProgress
 
 #: The number of Linux's socket option for the speed limit, for which Python has no name.
 SO_MAX_PACING_RATE = 47
@@ -56,7 +56,7 @@ class RabbitMQWorkerPort(Port):
     the broker closes the worker's channels with code 404, and the worker opens them again.
     """
 
-    def __init__(self, settings: Settings, worker_id: str, slots: int) -> None:
+    def __init__(self, settings: ConnectionSettings, worker_id: str, slots: int) -> None:
         """Raises: BrokerUnreachable, AccessRefused."""
         super().__init__(settings, f"worker {worker_id}")
         self._worker_id = worker_id
@@ -72,7 +72,7 @@ class RabbitMQWorkerPort(Port):
         self._patience_s = _DEAF_S
         find = partial(Channel.exchange_declare, exchange=self._topology.submit, passive=True)
         self._publisher = Publisher(self._publishing, find, self.user, self._check)
-        self._models = ModelsInParts(self._consuming, self._topology.model_parts.name, self.emit)
+        self._models = ModelReceiver(self._consuming, self._topology.model_parts.name, self.emit)
         self._states = StateReceiver(
             self._consuming, self._topology, worker_id, self.emit, self._check
         )
@@ -127,7 +127,7 @@ class RabbitMQWorkerPort(Port):
     def want_exact_models(self) -> None:
         self._models.wants_exact = True
 
-    def progress(self) -> Progress | None:
+    def progress(self) -> TransferProgress | None:
         # No lock: a display holds its own lock here, which the log needs while it holds ours.
         meters = [upload.meter for upload in self._uploads[:]] + self._states.meters
         shown = meters[0].progress() if meters else self._models.progress
@@ -168,7 +168,7 @@ class RabbitMQWorkerPort(Port):
         received = ReceivedParts(parts, InMemory)
         body = Download(self._consuming, self._topology.turn_parts.name, received).body(is_held)
         if body is not None:
-            return dataclasses.replace(notice, envelope=joined(notice.envelope, body))
+            return dataclasses.replace(notice, envelope=reassemble_message(notice.envelope, body))
         if is_held():  # otherwise the connection was lost, and the broker delivers the turn again
             self._consuming.warn(
                 "the broker no longer has the arrays of a turn, so its client drops out. If this "
@@ -219,7 +219,7 @@ class RabbitMQWorkerPort(Port):
         turn that asks the worker to make version 0 needs no model.
         """
         try:
-            owed = order({**turn.headers, "attempt": 0})
+            owed = model_order({**turn.headers, "attempt": 0})
         except (KeyError, TypeError, ValueError):
             return
         if turn.headers.get("kind") != "initialise" and not self._has(owed):
@@ -231,7 +231,7 @@ class RabbitMQWorkerPort(Port):
         newest = self._models.announced.order
         return newest is not None and newest >= wanted
 
-    def _is_deaf(self) -> bool:
+    def _is_model_overdue(self) -> bool:
         """Returns whether an expected model is overdue. The caller holds ``changed``."""
         now = time.monotonic()
         if self._owed is None:
@@ -256,7 +256,7 @@ class RabbitMQWorkerPort(Port):
     def _bound(self) -> None:
         self._late.open()
         with self._changed:
-            self._models.go_on()
+            self._models.resume_download()
 
     def _got_mail(self, envelope: Envelope) -> None:
         self._models.offer(envelope)
@@ -279,7 +279,7 @@ class RabbitMQWorkerPort(Port):
 
     def _bind_again(self) -> None:
         with self._changed:
-            deaf = self._is_deaf()
+            deaf = self._is_model_overdue()
         if deaf:
             self._consuming.warn("this worker receives turns but not their model; connecting again")
             self._consuming.reconnect()

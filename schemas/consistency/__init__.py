@@ -10,7 +10,11 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 
 from fluffle.plugins.registry import PARTITION, UPDATE_STEP
-from fluffle.schemas.consistency.algorithms import check_algorithm, check_fedrep, refuse_unknown
+from fluffle.schemas.consistency.algorithms import (
+    check_algorithm,
+    check_algorithm_name,
+    check_fedrep,
+)
 from fluffle.schemas.consistency.privacy import check_privacy
 from fluffle.schemas.consistency.secure_aggregation import check_secure
 from fluffle.schemas.consistency.selection_and_trigger import check_decisions, check_names
@@ -30,7 +34,7 @@ def check_consistent(experiment: Settings, *, stored: bool) -> None:
         _check_sizes(experiment)
         _check_names(experiment)
     check_lora_ranks(experiment)
-    _check_residents(experiment)
+    _check_allow_list(experiment)
     _check_quorum(experiment, stored)
     experiment.aggregation.check(experiment)
     if experiment.aggregation.plateau_patience and not experiment.evaluation.every_updates:
@@ -94,7 +98,7 @@ def _check_names(experiment: Settings) -> None:
         UPDATE_STEP.check_name("update.kind", step.kind)
 
 
-def _check_residents(experiment: Settings) -> None:
+def _check_allow_list(experiment: Settings) -> None:
     residents = experiment.residents
     clients = experiment.task.clients
     if experiment.partition.noise and residents:
@@ -175,7 +179,7 @@ def _check_training(experiment: Settings, stored: bool) -> None:
     if training.algorithm == "fedrep":
         check_fedrep(experiment)
     if not stored:
-        refuse_unknown(training.algorithm)
+        check_algorithm_name(training.algorithm)
     beyond = ("optimizer_parameters", "optimizer_state", "local_schedule", "version_schedule")
     for key in beyond if strategy in ("scaffold", "fednova") else ():
         if getattr(training, key) not in (None, "reset"):

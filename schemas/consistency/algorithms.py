@@ -78,7 +78,7 @@ def check_fedrep(experiment: Settings) -> None:
             )
 
 
-def refuse_unknown(name: str | None) -> None:
+def check_algorithm_name(name: str | None) -> None:
     """Raises: ValueError if there is no algorithm with this name."""
     if name in OF_STRATEGY:
         raise ValueError(

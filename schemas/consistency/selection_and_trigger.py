@@ -17,14 +17,14 @@ UPDATES = "updates"
 
 def check_names(experiment: Settings) -> None:
     """Raises: ValueError if the experiment names a selection or trigger that does not exist."""
-    for registry, key, name, _ in _chosen(experiment):
+    for registry, key, name, _ in _chosen_plugins(experiment):
         registry.check_name(key, name)
 
 
 def check_decisions(experiment: Settings) -> None:
     """Raises: ValueError if the selection or the trigger does not fit the experiment."""
-    for registry, key, name, parameters in _chosen(experiment):
-        made = own_one(registry, key, name, parameters)
+    for registry, key, name, parameters in _chosen_plugins(experiment):
+        made = make_built_in(registry, key, name, parameters)
         if registry is TRIGGER and name != UPDATES:
             _check_trigger(experiment)
         if made is not None:
@@ -34,7 +34,7 @@ def check_decisions(experiment: Settings) -> None:
 _Parameters = Mapping[str, Any] | None
 
 
-def _chosen(experiment: Settings) -> Iterator[tuple[Registry, str, str, _Parameters]]:
+def _chosen_plugins(experiment: Settings) -> Iterator[tuple[Registry, str, str, _Parameters]]:
     """Yields the registry, key, name and parameters of the selection and of the trigger. Leaves out
     a default selection or trigger.
     """
@@ -46,7 +46,7 @@ def _chosen(experiment: Settings) -> Iterator[tuple[Registry, str, str, _Paramet
         yield TRIGGER, "aggregation.trigger", other.trigger, other.trigger_parameters
 
 
-def own_one(registry: Registry, key: str, name: str, parameters: _Parameters) -> Any | None:
+def make_built_in(registry: Registry, key: str, name: str, parameters: _Parameters) -> Any | None:
     """Make an object of a plug-in that comes with Fluffle; returns None for a user's plug-in.
     Raises: ValueError for wrong parameters.
     """

@@ -7,7 +7,7 @@ from fluffle.schemas.tables.aggregation import ROBUST
 from fluffle.schemas.tables.algorithms import OF_STRATEGY
 
 
-def against_submodels(experiment: Settings) -> str | None:
+def submodel_conflict(experiment: Settings) -> str | None:
     """Returns the first setting that needs whole models, with the reason; None if there is none."""
     strategy = experiment.aggregation.strategy
     conflicts = {
@@ -29,7 +29,7 @@ def check_lora_ranks(experiment: Settings) -> None:
     ranks = experiment.participation.lora_ranks
     if ranks is None:
         return
-    if setting := against_submodels(experiment):
+    if setting := submodel_conflict(experiment):
         raise ValueError(
             f"participation.lora_ranks does not work with {setting}. Remove one of the two"
         )

@@ -112,7 +112,7 @@ class DataDescription(BaseModel, frozen=True):
         return None
 
 
-class Trial(BaseModel, frozen=True):
+class TaskFingerprint(BaseModel, frozen=True):
     """What a task does on one batch, with fixed weights and random numbers."""
 
     #: The framework and the device. Others draw other random numbers.
@@ -123,7 +123,7 @@ class Trial(BaseModel, frozen=True):
     #: By which share the loss may differ on another processor.
     tolerance: float
 
-    def change_to(self, now: Trial) -> str | None:
+    def change_to(self, now: TaskFingerprint) -> str | None:
         """Returns the difference as a part of a sentence; None if none is known."""
         if self.weights != now.weights:
             return f"its model has {now.weights:,} values instead of {self.weights:,}"
@@ -133,7 +133,7 @@ class Trial(BaseModel, frozen=True):
         return f"its loss on a trial batch is {now.loss:.6g} instead of {self.loss:.6g}"
 
 
-class Stage(BaseModel, frozen=True):
+class ProvenanceStage(BaseModel, frozen=True):
     """The code and the data with which a run has made its versions. A run gets a further stage if
     the user accepts a change.
     """
@@ -150,13 +150,13 @@ class Stage(BaseModel, frozen=True):
     surroundings: dict[str, str] = {}
     data: DataDescription = DataDescription()
     #: None if the release or the engine has made no trial.
-    trial: Trial | None = None
+    trial: TaskFingerprint | None = None
     #: Whether the run began with TensorFlow's kernels of oneDNN. None: Fluffle has not chosen, as
     #: in releases up to 0.3.0.
     onednn: bool | None = None
 
-    def other_trial(self, now: Trial | None) -> str | None:
-        """As ``Trial.change_to``."""
+    def other_trial(self, now: TaskFingerprint | None) -> str | None:
+        """As ``TaskFingerprint.change_to``."""
         return self.trial.change_to(now) if self.trial and now else None
 
 
@@ -164,11 +164,11 @@ def _change_of_names(what: str, before: Sequence[str], after: Sequence[str]) -> 
     old_names = set(before)
     new_names = set(after)
     if added := [name for name in after if name not in old_names]:
-        return f"has new {what} ({_some(added)})"
+        return f"has new {what} ({_format_names(added)})"
     if missing := [name for name in before if name not in new_names]:
-        return f"lacks the {what} {_some(missing)}"
-    return f"has its {what} in the order {_some(after)} instead of {_some(before)}"
+        return f"lacks the {what} {_format_names(missing)}"
+    return f"has its {what} in the order {_format_names(after)} instead of {_format_names(before)}"
 
 
-def _some(names: Sequence[str]) -> str:
+def _format_names(names: Sequence[str]) -> str:
     return ", ".join(names[:_MAX_NAMES]) + (", …" if len(names) > _MAX_NAMES else "")

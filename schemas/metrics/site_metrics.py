@@ -31,7 +31,7 @@ def is_mean(worker: str) -> bool:
     return worker.startswith(MEAN)
 
 
-def yardstick_of(worker: str) -> str:
+def evaluation_set_name(worker: str) -> str:
     """Returns a name for the examples of an evaluation. Only results with the same yardstick can be
     compared.
     """

@@ -11,7 +11,7 @@ from fluffle.base.errors import UserError
 from fluffle.base.toml_text import value_text
 from fluffle.schemas.settings import Settings
 from fluffle.schemas.wire.field_types import Strict
-from fluffle.schemas.wire.protection import keeps, value_of
+from fluffle.schemas.wire.protection import parse_setting, protects_as_approved
 
 #: A person must be able to read them all.
 MAX_VALUES = 100
@@ -34,7 +34,9 @@ class Variation(Strict):
 
     def allows(self, key: str, text: str) -> bool:
         """Returns whether this is one of the values, or protects more than one of them."""
-        return self.has(text) or any(keeps(key, one or None, text or None) for one in self.values)
+        return self.has(text) or any(
+            protects_as_approved(key, one or None, text or None) for one in self.values
+        )
 
     def __str__(self) -> str:
         texts = [text or "not set" for text in self.values]
@@ -48,7 +50,7 @@ def single_terms(terms: Mapping[str, str]) -> dict[str, str]:
     single = dict(terms)
     for key, text in terms.items():
         with suppress(ValueError, UserError):  # the organiser has written the text
-            if key.endswith("parameters") and isinstance(table := value_of(text), dict):
+            if key.endswith("parameters") and isinstance(table := parse_setting(text), dict):
                 del single[key]
                 single |= {f"{key}.{name}": value_text(value) for name, value in table.items()}
     return single

@@ -25,7 +25,12 @@ from fluffle.schemas.tables.columns import Columns, without_scales
 from fluffle.schemas.tables.participation import Resident
 from fluffle.schemas.tables.task_and_partition import VALIDATORS
 from fluffle.schemas.wire.field_types import Name, Strict, Text
-from fluffle.schemas.wire.protection import keeps, promise_headers, promises_in, value_of
+from fluffle.schemas.wire.protection import (
+    parse_setting,
+    promise_headers,
+    promises_in,
+    protects_as_approved,
+)
 
 MAX_FILES = 100
 MAX_PURPOSE = 2000
@@ -143,7 +148,7 @@ class Study(Strict):
         if COLUMNS_KEY not in self.settings:
             return ()
         try:
-            return _COLUMNS.validate_python(value_of(self.settings[COLUMNS_KEY]))
+            return _COLUMNS.validate_python(parse_setting(self.settings[COLUMNS_KEY]))
         except ValueError:
             raise UserError(
                 "This release cannot read the study's columns. Install the organiser's release."
@@ -166,14 +171,14 @@ class Study(Strict):
     @property
     def fixed_terms(self) -> dict[str, str]:
         """The settings and promises that every run must have."""
-        return self._fixed(self.promises | self.settings)
+        return self._fixed_terms(self.promises | self.settings)
 
-    def _fixed(self, terms: dict[str, str]) -> dict[str, str]:
+    def _fixed_terms(self, terms: dict[str, str]) -> dict[str, str]:
         if not self.varies:
             return terms
         return {key: text for key, text in single_terms(terms).items() if key not in self.varies}
 
-    def _varied(self, plan: Plan) -> dict[str, str]:
+    def _varied_terms(self, plan: Plan) -> dict[str, str]:
         terms = single_terms(terms_of(plan))
         # Who validates changes nothing for those who train. A validator looks at its approval.
         return {key: term_or_default(terms, key) for key in self.varies if key != VALIDATORS}
@@ -181,9 +186,15 @@ class Study(Strict):
     def other_settings(self, plan: Plan) -> list[str]:
         """Returns the keys in which the plan differs from this study, except by more protection."""
         approved = self.fixed_terms
-        found = self._fixed(terms_of(plan))
-        fixed = [k for k in approved | found if not keeps(k, approved.get(k), found.get(k))]
-        varied = [k for k, text in self._varied(plan).items() if not self.varies[k].allows(k, text)]
+        found = self._fixed_terms(terms_of(plan))
+        fixed = [
+            k
+            for k in approved | found
+            if not protects_as_approved(k, approved.get(k), found.get(k))
+        ]
+        varied = [
+            k for k, text in self._varied_terms(plan).items() if not self.varies[k].allows(k, text)
+        ]
         return sorted(fixed + varied)
 
     def covers(self, plan: Plan) -> bool:
@@ -192,8 +203,10 @@ class Study(Strict):
 
     def is_exactly(self, plan: Plan) -> bool:
         """Returns whether the plan has this study's settings, and no more protection."""
-        is_listed = all(self.varies[key].has(text) for key, text in self._varied(plan).items())
-        return is_listed and self.fixed_terms == self._fixed(terms_of(plan))
+        is_listed = all(
+            self.varies[key].has(text) for key, text in self._varied_terms(plan).items()
+        )
+        return is_listed and self.fixed_terms == self._fixed_terms(terms_of(plan))
 
     def lets_validate(self, site: str) -> bool:
         """Returns whether the site trains in some runs of the study, and validates in others."""
@@ -262,19 +275,19 @@ class ReleasedError(Letter):
     text: Text
 
 
-class Standing(Strict):
+class StudyStatus(Strict):
     """Where a study stands at one site."""
 
     state: State
     reason: str = Field("", max_length=MAX_REASON)
 
 
-class Standings(Letter):
+class StudyStatuses(Letter):
     """A site tells where its studies stand. This letter replaces the site's earlier ones."""
 
     kind: ClassVar[str] = "standings"
 
-    studies: dict[Sha256, Standing] = Field(max_length=MAX_TOLD)
+    studies: dict[Sha256, StudyStatus] = Field(max_length=MAX_TOLD)
     #: Why the site takes no proposals at the moment; "" if it takes them.
     closed: str = Field("", max_length=MAX_REASON)
 
@@ -298,7 +311,7 @@ def site_settings(plan: Plan) -> dict[str, str]:
     if plan.secure is not None:
         masked = plan.secure.model_dump(include={"helper_key", "min_clients"})
         settings["secure_aggregation"] = masked
-    return dict(_flat(settings))
+    return dict(_flatten(settings))
 
 
 def privacy_promises(experiment: Experiment) -> dict[str, str]:
@@ -308,7 +321,7 @@ def privacy_promises(experiment: Experiment) -> dict[str, str]:
     keys = {"clip_norm", "noise_multiplier", "mechanism"}
     if experiment.privacy.noise == "system":  # the stronger of the two values
         keys.add("noise")
-    return dict(_flat({"privacy": experiment.privacy.model_dump(include=keys)}))
+    return dict(_flatten({"privacy": experiment.privacy.model_dump(include=keys)}))
 
 
 def promises_of(plan: Plan, privacy: Mapping[str, str]) -> dict[str, str]:
@@ -316,7 +329,7 @@ def promises_of(plan: Plan, privacy: Mapping[str, str]) -> dict[str, str]:
     keys = {"max_weight", "signed"}
     masked = plan.secure.model_dump(include=keys, exclude_none=True) if plan.secure else {}
     declared = {key: text for key, text in privacy.items() if key.startswith("privacy.")}
-    return dict(sorted([*declared.items(), *_flat({"secure_aggregation": masked})]))
+    return dict(sorted([*declared.items(), *_flatten({"secure_aggregation": masked})]))
 
 
 def terms_of(plan: Plan) -> dict[str, str]:
@@ -324,7 +337,7 @@ def terms_of(plan: Plan) -> dict[str, str]:
     return promises_of(plan, dict(plan.run.promises if plan.run else ())) | site_settings(plan)
 
 
-def _flat(settings: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
+def _flatten(settings: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
     for name, table in settings.items():
         if isinstance(table, Mapping):
             yield from ((f"{name}.{key}", value_text(value)) for key, value in table.items())

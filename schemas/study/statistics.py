@@ -51,7 +51,7 @@ class EncodedColumn(Strict):
     given_inputs: int = Field(ge=0, le=MAX_CATEGORIES + 1)
 
 
-class Column(Strict):
+class ColumnStatistics(Strict):
     """One column of the inputs or of the targets. A withheld number is None."""
 
     name: _Label
@@ -84,7 +84,7 @@ class Statistics(Letter):
     examples: ExampleCount = 0
     #: The number of examples of each class. A withheld number is None.
     classes: dict[_Label, ExampleCount | None] = Field(default_factory=dict, max_length=MAX_CLASSES)
-    columns: list[Column] = Field(default_factory=list, max_length=MAX_COLUMNS)
+    columns: list[ColumnStatistics] = Field(default_factory=list, max_length=MAX_COLUMNS)
     #: Whether the site would train the task, even if it refuses statistics.
     has_task: bool = Field(False, exclude=True)
 

@@ -160,7 +160,7 @@ def strategies() -> Mapping[str, type[AggregationTable]]:
     return STRATEGY.own
 
 
-def keys_of(strategy: str) -> type[AggregationTable]:
+def strategy_table(strategy: str) -> type[AggregationTable]:
     """Returns the table of a strategy. Raises: ValueError for an unknown name."""
     if is_custom(strategy):
         return CustomParameters
@@ -219,13 +219,13 @@ def _default_strategy(document: Mapping[str, Any], is_cohort: bool) -> str:
     key of FedBuff's formula asks for this formula. A masked update cannot be remembered.
     """
     table = document.get("aggregation", {})
-    has_formula_key = any(key in table for key in own_keys(keys_of("fedbuff")))
+    has_formula_key = any(key in table for key in own_keys(strategy_table("fedbuff")))
     if is_cohort or document.get("privacy") is not None or has_formula_key:
         return "fedbuff"
     return DEFAULT if document.get("secure_aggregation") is None else "paced"
 
 
-def of_strategy(value: Any, info: ValidationInfo) -> Any:
+def parse_aggregation(value: Any, info: ValidationInfo) -> Any:
     """Convert the table ``[aggregation]`` of an experiment file to an object of its strategy's
     class.
 
@@ -236,7 +236,7 @@ def of_strategy(value: Any, info: ValidationInfo) -> Any:
     name = value.get("strategy", DEFAULT)
     if not isinstance(name, str):
         return value
-    table = keys_of(name)
+    table = strategy_table(name)
     stored = info.context == STORED
     kept = {}
     for key, given in value.items():
@@ -253,4 +253,4 @@ def of_strategy(value: Any, info: ValidationInfo) -> Any:
     return table.model_validate(kept)
 
 
-Aggregation = Annotated[SerializeAsAny[AggregationTable], BeforeValidator(of_strategy)]
+Aggregation = Annotated[SerializeAsAny[AggregationTable], BeforeValidator(parse_aggregation)]

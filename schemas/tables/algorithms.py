@@ -64,7 +64,7 @@ WITH_STATE = ("moon", "ditto")
 OF_STRATEGY = ("scaffold", "fednova", "feddyn")
 
 
-def asked_of_clients(asks: Asks | None, training: TrainingTable) -> Asks | None:
+def implied_algorithm(asks: Asks | None, training: TrainingTable) -> Asks | None:
     """Returns the algorithm that comes with a strategy; None if the experiment has its own."""
     if asks == "normaliser" and training.algorithm in (None, "fedprox"):
         return asks  # FedNova's client has the proximal term
@@ -77,7 +77,7 @@ def may_read_extras(strategy: str, training: TrainingTable) -> bool:
     return may_send and training.algorithm not in (None, *ALGORITHMS)
 
 
-def state_of(asks: Asks | None, algorithm: str | None, keep_state: bool | None) -> bool:
+def clients_keep_state(asks: Asks | None, algorithm: str | None, keep_state: bool | None) -> bool:
     """Returns whether the algorithm's clients keep a state from one training to the next."""
     asked = asks in ("control-variate-I", "control-variate-II", "feddyn")
     return asked or algorithm in WITH_STATE or bool(keep_state)

@@ -153,7 +153,7 @@ class DeclaredColumn(PlanTable):
 _LIST = TypeAdapter(tuple[DeclaredColumn, ...])
 
 
-def as_text(columns: Columns) -> str:
+def columns_to_json(columns: Columns) -> str:
     """Returns the columns as JSON, for messages, whose lists must be short."""
     return _LIST.dump_json(columns, exclude_defaults=True).decode()
 
@@ -190,8 +190,8 @@ def without_scales(columns: Columns) -> Columns:
     return tuple(column.model_copy(update={"standardize": None}) for column in columns)
 
 
-def from_text(text: str | bytes) -> Columns:
-    """The opposite of ``as_text``. Raises: ValidationError."""
+def columns_from_json(text: str | bytes) -> Columns:
+    """The opposite of ``columns_to_json``. Raises: ValidationError."""
     return _LIST.validate_json(text)
 
 
@@ -225,13 +225,13 @@ def scales_of(columns: Columns | None) -> dict[str, list[float]]:
 
 def _listed(columns: Any) -> Any:
     if isinstance(columns, str):
-        return from_text(columns)
+        return columns_from_json(columns)
     if not isinstance(columns, list | tuple):
         raise ValueError('task.columns must be a list: [{ name = "age", range = [0, 110] }, …]')
     return tuple(columns)
 
 
-def _checked(columns: Columns) -> Columns:
+def _validate_columns(columns: Columns) -> Columns:
     roles = Counter(column.role for column in columns)
     if roles["target"] != 1 or roles["group"] > 1 or not roles["input"]:
         raise ValueError(
@@ -245,7 +245,10 @@ def _checked(columns: Columns) -> Columns:
     name, count = Counter(column.name for column in columns).most_common(1)[0]
     if count > 1:
         raise ValueError(f"task.columns has {name!r} twice")
-    if len(columns) > MAX_COLUMNS or len(as_text(without_scales(columns)).encode()) > MAX_BYTES:
+    if (
+        len(columns) > MAX_COLUMNS
+        or len(columns_to_json(without_scales(columns)).encode()) > MAX_BYTES
+    ):
         raise ValueError(
             f"task.columns may have at most {MAX_COLUMNS} columns and {MAX_BYTES:,} bytes. Declare "
             "fewer columns, or shorten their meanings"
@@ -253,4 +256,6 @@ def _checked(columns: Columns) -> Columns:
     return columns
 
 
-Columns = Annotated[tuple[DeclaredColumn, ...], BeforeValidator(_listed), AfterValidator(_checked)]
+Columns = Annotated[
+    tuple[DeclaredColumn, ...], BeforeValidator(_listed), AfterValidator(_validate_columns)
+]

@@ -33,7 +33,7 @@ HARDWARE_COLUMNS = {
 Row = tuple[float, ...]
 
 
-def rows_of(text: str) -> list[Row]:
+def parse_rows(text: str) -> list[Row]:
     """Returns the rows of numbers in a table's text. Raises: ValueError if it is no table."""
     try:
         return [tuple(map(float, row.split())) for row in text.split(";")]
@@ -41,8 +41,8 @@ def rows_of(text: str) -> list[Row]:
         raise ValueError("the text is not a table of numbers") from None
 
 
-def text_of(rows: Sequence[Row]) -> str:
-    """Converts rows of numbers to text. ``rows_of`` converts it back to the same numbers."""
+def format_rows(rows: Sequence[Row]) -> str:
+    """Converts rows of numbers to text. ``parse_rows`` converts it back to the same numbers."""
     return ";".join(" ".join(f"{value!r}".removesuffix(".0") for value in row) for row in rows)
 
 
@@ -51,7 +51,7 @@ def is_path(text: str) -> bool:
     of 0.1.0 have the paths of CSV files instead of tables.
     """
     try:
-        return not rows_of(text)
+        return not parse_rows(text)
     except ValueError:
         return True
 
@@ -82,12 +82,14 @@ def is_device(row: Row) -> bool:
     return all(0 <= value < math.inf for value in times) and all(value > 0 for value in rates)
 
 
-def _checked(name: str, fits: Callable[[Row], bool]) -> Callable[[str, ValidationInfo], str]:
+def _table_validator(
+    name: str, fits: Callable[[Row], bool]
+) -> Callable[[str, ValidationInfo], str]:
     def check(text: str, info: ValidationInfo) -> str:
         if info.context == STORED:  # the text was checked before the experiment was stored
             return text
         try:
-            rows = rows_of(text)
+            rows = parse_rows(text)
         except ValueError as error:
             raise ValueError(
                 f"{name}: {error}. In an experiment file, write the path of a CSV file"
@@ -108,9 +110,13 @@ def _checked(name: str, fits: Callable[[Row], bool]) -> Callable[[str, Validatio
 
 #: In an experiment file, the path of a CSV. In messages, rows of client, start, end.
 Trace = Annotated[
-    str, Field(max_length=_MAX_CHARACTERS), AfterValidator(_checked("devices.trace", is_span))
+    str,
+    Field(max_length=_MAX_CHARACTERS),
+    AfterValidator(_table_validator("devices.trace", is_span)),
 ]
 #: In an experiment file, the path of a CSV. In messages, rows of ``HARDWARE_COLUMNS``.
 HardwareTable = Annotated[
-    str, Field(max_length=_MAX_CHARACTERS), AfterValidator(_checked("devices.hardware", is_device))
+    str,
+    Field(max_length=_MAX_CHARACTERS),
+    AfterValidator(_table_validator("devices.hardware", is_device)),
 ]

@@ -141,7 +141,7 @@ class DevicesTable(PlanTable):
     hardware: Annotated[HardwareTable | None, MayChange(may_replace)] = None
 
     @model_validator(mode="after")
-    def _fits_itself(self, info: ValidationInfo) -> Self:
+    def _check_consistent(self, info: ValidationInfo) -> Self:
         if info.context != STORED:
             shape = self.effective("delay_shape")
             if self.effective("delay") == "pareto" and shape is not None and shape <= 1:

@@ -58,7 +58,7 @@ class PrivacyTable(Table):
     noise: Literal["system", "seeded"] = "system"
 
     @model_validator(mode="after")
-    def _fits_itself(self) -> Self:
+    def _check_consistent(self) -> Self:
         if self.clip_quantile is not None and self.clip_by == "tensor":
             raise ValueError(
                 "privacy.clip_quantile does not work with privacy.clip_by = 'tensor': remove one "

@@ -57,7 +57,7 @@ UpdateStep = Annotated[
 ]
 
 
-def _in_order(steps: tuple[UpdateStep, ...]) -> tuple[UpdateStep, ...]:
+def _check_step_order(steps: tuple[UpdateStep, ...]) -> tuple[UpdateStep, ...]:
     if sum(isinstance(step, Sparsify) for step in steps) > 1:
         raise ValueError("[[update]] can have top_k or random_k only once")
     if any(isinstance(step, Cast | Quantise) for step in steps[:-1]):
@@ -69,7 +69,7 @@ def _in_order(steps: tuple[UpdateStep, ...]) -> tuple[UpdateStep, ...]:
 Steps = Annotated[
     tuple[UpdateStep, ...],
     Field(strict=False, min_length=1, max_length=MAX_STEPS),
-    AfterValidator(_in_order),
+    AfterValidator(_check_step_order),
 ]
 
 

@@ -12,7 +12,7 @@ import math
 import numpy as np
 
 from fluffle.schemas.tensors import DTYPES, Spec, Tensors, spec
-from fluffle.schemas.transforms.base import Draws, is_trainable, range_of
+from fluffle.schemas.transforms.base import Draws, is_trainable, range_tensor_name
 from fluffle.schemas.transforms.entropy_coding import pack, unpack
 from fluffle.schemas.transforms.quantisation_grid import count_lines, is_worth_rounding, pieces
 
@@ -25,14 +25,14 @@ _VALUES_A_BYTE = 3
 
 
 class ModelOnGrid:
-    """The nearest level for each weight. ``schemas.weights.model_differences`` packs these levels."""
+    """The nearest level for each weight. ``model_differences`` packs these levels."""
 
     def spec(self, before: Spec) -> Spec:
         """Returns the spec of each tensor's flattened levels, and of its exponents."""
         after: Spec = {}
         for name, (_, shape) in before.items():
             after[name] = ("int16", (math.prod(shape),))
-            after[range_of(name)] = ("int8", (count_lines(shape),))
+            after[range_tensor_name(name)] = ("int8", (count_lines(shape),))
         return after
 
     def apply(self, tensors: Tensors, draws: Draws) -> Tensors:
@@ -44,7 +44,7 @@ class ModelOnGrid:
             exponents = np.empty(count_lines(array.shape), np.int8)
             for piece in pieces(array.shape):
                 exponents[piece.lines], levels[piece.values] = piece.rounded(flat, _MODEL_STEP)
-            sent |= {name: levels, range_of(name): exponents}
+            sent |= {name: levels, range_tensor_name(name): exponents}
         return sent
 
     def restore(self, tensors: Tensors, before: Spec) -> Tensors:
@@ -52,7 +52,7 @@ class ModelOnGrid:
         restored: Tensors = {}
         for name, (dtype, shape) in before.items():
             levels = tensors[name].view(np.int16)
-            exponents = tensors[range_of(name)].view(np.int8)
+            exponents = tensors[range_tensor_name(name)].view(np.int8)
             flat = np.empty(len(levels), DTYPES[dtype])
             for piece in pieces(shape):
                 piece.restore(exponents[piece.lines], levels[piece.values], flat)

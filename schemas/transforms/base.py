@@ -78,11 +78,11 @@ def is_trainable(name: str) -> bool:
     return name.startswith("trainable/") or name == "sparse/values"
 
 
-def range_of(name: str) -> str:
+def range_tensor_name(name: str) -> str:
     """Returns the name of the tensor that says which values the levels of this tensor mean."""
     return f"range/{name}"
 
 
-def changed(tensors: Tensors, change: Callable[[Array], Array]) -> Tensors:
+def map_trainable(tensors: Tensors, change: Callable[[Array], Array]) -> Tensors:
     """Returns the tensors, after ``change`` was applied to the trainable ones."""
     return {name: change(a) if is_trainable(name) else a for name, a in tensors.items()}

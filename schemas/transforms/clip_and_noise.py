@@ -10,7 +10,7 @@ import numpy as np
 from fluffle.base.errors import UserError
 from fluffle.schemas.table_base import Positive
 from fluffle.schemas.tensors import Array, Tensors
-from fluffle.schemas.transforms.base import Draws, OwnStep, changed, is_trainable
+from fluffle.schemas.transforms.base import Draws, OwnStep, is_trainable, map_trainable
 
 
 class Clip(OwnStep):
@@ -31,7 +31,7 @@ class Clip(OwnStep):
         if length <= self.norm:
             return tensors
         factor = self.norm / length
-        return changed(tensors, lambda a: (a.astype(np.float64) * factor).astype(a.dtype))
+        return map_trainable(tensors, lambda a: (a.astype(np.float64) * factor).astype(a.dtype))
 
 
 class Noise(OwnStep):
@@ -49,7 +49,7 @@ class Noise(OwnStep):
             noise = draws.noise.normal(0.0, self.std, array.shape)
             return (array.astype(np.float64) + noise).astype(array.dtype)
 
-        return changed(tensors, noisy)
+        return map_trainable(tensors, noisy)
 
 
 def _square(array: Array) -> float:

@@ -14,10 +14,10 @@ from typing import Annotated
 
 from pydantic import Field
 
-from fluffle.base.errors import UserError, contained
-from fluffle.plugins.registry import UPDATE_STEP, blamed
+from fluffle.base.errors import UserError, reraise_if_fatal
+from fluffle.plugins.registry import UPDATE_STEP, explain_plugin_errors
 from fluffle.schemas.table_base import KeywordArguments
-from fluffle.schemas.tensors import Spec, Tensors, copied, spec
+from fluffle.schemas.tensors import Spec, Tensors, copy_tensors, spec
 from fluffle.schemas.transforms.base import Draws, OwnStep, Transform
 
 
@@ -58,7 +58,7 @@ class CustomTransform:
                 f"the step {self.name}: apply() returned tensors that do not match the result of "
                 "spec()"
             )
-        return copied(made)
+        return copy_tensors(made)
 
     def restore(self, tensors: Tensors, before: Spec) -> Tensors:
         """The aggregator calls this to reverse the change. Raises: ValueError for every error
@@ -68,14 +68,14 @@ class CustomTransform:
             made = self.inner.restore(tensors, before)
         except BaseException as error:
             raise ValueError(
-                f"restore() of the step {self.name} failed: {contained(error)!r}"
+                f"restore() of the step {self.name} failed: {reraise_if_fatal(error)!r}"
             ) from error
         if spec(made) != before:
             raise ValueError(
                 f"the step {self.name}: restore() must return tensors with the same names, types "
                 "and shapes as before apply()"
             )
-        return copied(made)
+        return copy_tensors(made)
 
     def _users_code(self, verb: str) -> AbstractContextManager[None]:
-        return blamed(f"the {verb} of the step {self.name} failed", self.inner)
+        return explain_plugin_errors(f"the {verb} of the step {self.name} failed", self.inner)

@@ -21,8 +21,8 @@ import numpy as np
 import zstandard
 from numpy.typing import NDArray
 
-from fluffle.schemas.tensors import Array, raw
-from fluffle.schemas.transforms.quantisation_grid import Exponents, Levels, Piece, pieces
+from fluffle.schemas.tensors import Array, raw_bytes
+from fluffle.schemas.transforms.quantisation_grid import Exponents, Levels, TensorChunk, pieces
 
 _WINDOW_LOG = 17
 #: Repetitions among levels are chance, and cost more than they save. So hardly any are looked for.
@@ -43,9 +43,13 @@ def pack(rounded: Iterable[tuple[Exponents, Levels]]) -> NDArray[np.uint8]:
     return np.frombuffer(packed, np.uint8)
 
 
-def unpack(packed: Array, shape: tuple[int, ...]) -> Iterator[tuple[Piece, Exponents, Levels]]:
+def unpack(
+    packed: Array, shape: tuple[int, ...]
+) -> Iterator[tuple[TensorChunk, Exponents, Levels]]:
     """Reverse ``pack``. Raises: ValueError if these are not the bytes of such a tensor."""
-    stream = zstandard.ZstdDecompressor(max_window_size=2**_WINDOW_LOG).stream_reader(raw(packed))
+    stream = zstandard.ZstdDecompressor(max_window_size=2**_WINDOW_LOG).stream_reader(
+        raw_bytes(packed)
+    )
 
     def read(count: int) -> NDArray[np.uint8]:
         section = stream.read(count)

@@ -27,9 +27,9 @@ from fluffle.schemas.transforms.base import (
     Floats,
     OwnStep,
     Transform,
-    changed,
     is_trainable,
-    range_of,
+    map_trainable,
+    range_tensor_name,
 )
 
 _LARGEST_HALF = float(np.finfo(np.float16).max)
@@ -77,7 +77,7 @@ class _FixedBits:
         for name, (dtype, shape) in before.items():
             if is_trainable(name):
                 after[name] = ("uint8", (-(-math.prod(shape) * self.bits // 8),))
-                after[range_of(name)] = ("float32", (2,))
+                after[range_tensor_name(name)] = ("float32", (2,))
             else:
                 after[name] = (dtype, shape)
         return after
@@ -94,8 +94,8 @@ class _FixedBits:
             step = (high - low) / self._top
             level = (x - low) / step if step > 0 else np.zeros_like(x)
             drawn = np.floor(level + draws.rounding.random(x.size, dtype=np.float32))
-            sent[name] = self._packed(np.clip(drawn, 0, self._top).astype(np.uint8))
-            sent[range_of(name)] = np.array([low, high], np.float32)
+            sent[name] = self._pack_levels(np.clip(drawn, 0, self._top).astype(np.uint8))
+            sent[range_tensor_name(name)] = np.array([low, high], np.float32)
         return sent
 
     def restore(self, tensors: Tensors, before: Spec) -> Tensors:
@@ -105,8 +105,8 @@ class _FixedBits:
             if not is_trainable(name):
                 restored[name] = tensors[name]
                 continue
-            low, high = tensors[range_of(name)].astype(np.float64)
-            levels = self._unpacked(tensors[name].astype(np.uint8), math.prod(shape))
+            low, high = tensors[range_tensor_name(name)].astype(np.float64)
+            levels = self._unpack_levels(tensors[name].astype(np.uint8), math.prod(shape))
             # These values may be infinite or NaN. Then the server refuses the update later.
             with np.errstate(over="ignore", invalid="ignore"):
                 values = low + levels * ((high - low) / self._top)
@@ -117,7 +117,7 @@ class _FixedBits:
     def _top(self) -> int:
         return (1 << self.bits) - 1
 
-    def _packed(self, levels: NDArray[np.uint8]) -> NDArray[np.uint8]:
+    def _pack_levels(self, levels: NDArray[np.uint8]) -> NDArray[np.uint8]:
         many = 8 // self.bits
         rows = np.pad(levels, (0, -levels.size % many)).reshape(-1, many)
         packed = np.zeros(len(rows), np.uint8)
@@ -125,7 +125,7 @@ class _FixedBits:
             packed |= rows[:, i] << np.uint8(i * self.bits)
         return packed
 
-    def _unpacked(self, packed: NDArray[np.uint8], count: int) -> NDArray[np.uint8]:
+    def _unpack_levels(self, packed: NDArray[np.uint8], count: int) -> NDArray[np.uint8]:
         many = 8 // self.bits
         rows = [(packed >> np.uint8(i * self.bits)) & np.uint8(self._top) for i in range(many)]
         return np.stack(rows, axis=1).reshape(-1)[:count]
@@ -153,7 +153,7 @@ class Cast(OwnStep):
     def apply(self, tensors: Tensors, draws: Draws) -> Tensors:
         """Round each value up or down to 16 bits, at random."""
         cast = _to_half if self.dtype == "float16" else _to_bfloat
-        return changed(tensors, lambda array: cast(array.astype(np.float32), draws.rounding))
+        return map_trainable(tensors, lambda array: cast(array.astype(np.float32), draws.rounding))
 
     def restore(self, tensors: Tensors, before: Spec) -> Tensors:
         """Converts the 16-bit numbers to the model's dtypes."""
@@ -177,7 +177,7 @@ class QuantiseBlocks:
         for name, (_, shape) in before.items():
             blocks = -(-math.prod(shape) // _BLOCK)
             after[name] = ("uint8", (blocks, _BLOCK))
-            after[range_of(name)] = ("float32", (2, blocks, 1))
+            after[range_tensor_name(name)] = ("float32", (2, blocks, 1))
         return after
 
     def apply(self, tensors: Tensors, draws: Draws) -> Tensors:
@@ -191,14 +191,14 @@ class QuantiseBlocks:
             x -= low
             x /= step
             sent[name] = np.rint(x, out=x).astype(np.uint8)
-            sent[range_of(name)] = np.stack([low, step])
+            sent[range_tensor_name(name)] = np.stack([low, step])
         return sent
 
     def restore(self, tensors: Tensors, before: Spec) -> Tensors:
         """Converts the levels back."""
         restored: Tensors = {}
         for name, (dtype, shape) in before.items():
-            low, step = tensors[range_of(name)]
+            low, step = tensors[range_tensor_name(name)]
             values = (tensors[name] * step + low).reshape(-1)[: math.prod(shape)]
             restored[name] = values.astype(dtype, copy=False).reshape(shape)
         return restored

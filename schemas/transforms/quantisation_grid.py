@@ -41,7 +41,7 @@ _TOP_LEVEL = 2**15 - 1
 
 
 @dataclass(frozen=True, slots=True)
-class Piece:
+class TensorChunk:
     """Consecutive values of a flattened tensor, as a matrix."""
 
     rows: int
@@ -104,7 +104,7 @@ def is_worth_rounding(dtype: str, shape: tuple[int, ...]) -> bool:
     return "float" in dtype and math.prod(shape) >= least
 
 
-def pieces(shape: tuple[int, ...]) -> Iterator[Piece]:
+def pieces(shape: tuple[int, ...]) -> Iterator[TensorChunk]:
     """Yields the pieces of a tensor, in order."""
     size = math.prod(shape)
     width = _width(shape)
@@ -114,7 +114,7 @@ def pieces(shape: tuple[int, ...]) -> Iterator[Piece]:
         rows = min(_PIECE, size - start) // columns
         values = slice(start, start + rows * columns)
         lines = slice(line, line + rows + columns)
-        yield Piece(rows, columns, values, lines)
+        yield TensorChunk(rows, columns, values, lines)
         start, line = values.stop, lines.stop
 
 

@@ -41,7 +41,7 @@ class Sparsify(OwnStep):
         """Returns the spec of two tensors: k of the d values, and the positions of these values.
         The positions are k indices (top_k), or the seed of a random draw (random_k).
         """
-        k = self._kept(_size(before))
+        k = self._kept_count(_size(before))
         place = (INDICES, ("uint32", (k,))) if self.kind == "top_k" else (SEED, ("uint32", (1,)))
         return _others(before) | {VALUES: ("float32", (k,)), place[0]: place[1]}
 
@@ -59,14 +59,14 @@ class Sparsify(OwnStep):
         v: Floats = np.concatenate(parts, dtype=np.float32)
         if self.error_feedback and MEMORY in memory:
             v += memory[MEMORY].astype(np.float32)
-        k = self._kept(v.size)
+        k = self._kept_count(v.size)
         others = {name: array for name, array in tensors.items() if not _is_trainable(name)}
         if self.kind == "top_k":
             at = np.sort(np.argpartition(np.abs(v), v.size - k)[v.size - k :])
             place = {INDICES: at.astype(np.uint32)}
         else:
             seed = draws.rounding.integers(2**32, dtype=np.uint32)
-            at = _drawn(int(seed), v.size, k)
+            at = _draw_positions(int(seed), v.size, k)
             place = {SEED: np.array([seed])}
         values = v[at]
         if not self.error_feedback:
@@ -83,7 +83,7 @@ class Sparsify(OwnStep):
             if at.size and (at[-1] >= d or (np.diff(at) <= 0).any()):
                 raise ValueError("the indices are not ascending, or are beyond the model")
         else:
-            at = _drawn(int(tensors[SEED][0]), d, self._kept(d))
+            at = _draw_positions(int(tensors[SEED][0]), d, self._kept_count(d))
         v = np.zeros(d, np.float32)
         v[at] = tensors[VALUES]
         restored = {}
@@ -97,11 +97,11 @@ class Sparsify(OwnStep):
             start = end
         return restored
 
-    def _kept(self, d: int) -> int:
+    def _kept_count(self, d: int) -> int:
         return max(1, min(d, round(self.share * d)))
 
 
-def _drawn(seed: int, d: int, k: int) -> np.ndarray[tuple[int], np.dtype[np.int64]]:
+def _draw_positions(seed: int, d: int, k: int) -> np.ndarray[tuple[int], np.dtype[np.int64]]:
     """Draw k of d positions with a generator that NumPy never changes, so that both sides agree."""
     return np.sort(np.random.RandomState(seed).permutation(d)[:k])
 

@@ -51,16 +51,16 @@ class StateOffer(NamedTuple):
         return cls(token, int(largest)) if colon and largest.isdecimal() else None
 
 
-def packed_state(state: Tensors) -> Tensors:
+def pack_state(state: Tensors) -> Tensors:
     """Returns a state as it travels."""
-    return state_of_file(pack({}, state))
+    return pack_state_file(pack({}, state))
 
 
-def state_of_file(body: Buffer) -> Tensors:
+def pack_state_file(body: Buffer) -> Tensors:
     """Returns the bytes of a state's file as they travel."""
     return {STATE_TENSOR: np.frombuffer(body, np.uint8)}
 
 
-def unpacked_state(packed: Tensors) -> Tensors:
+def unpack_state(packed: Tensors) -> Tensors:
     """Returns the read-only arrays of a state that has travelled. Raises: DecodeError."""
     return unpack(packed[STATE_TENSOR].data.cast("B") if STATE_TENSOR in packed else b"")[1] or {}

@@ -13,20 +13,20 @@ from itertools import accumulate
 
 import numpy as np
 
-from fluffle.base.checkpoint_fields import saved
+from fluffle.base.checkpoint_fields import saved_fields
 from fluffle.schemas.codec import MAX_BODY_BYTES
 from fluffle.schemas.messages import GlobalModel
 from fluffle.schemas.tensors import DTYPES, Tensors
-from fluffle.schemas.transforms.base import range_of
+from fluffle.schemas.transforms.base import range_tensor_name
 from fluffle.schemas.transforms.entropy_coding import pack, unpack
 from fluffle.schemas.transforms.quantisation_grid import (
     Exponents,
     Levels,
-    Piece,
+    TensorChunk,
     count_lines,
     pieces,
 )
-from fluffle.schemas.weights.rounded_model import exact_spec, packed
+from fluffle.schemas.weights.rounded_model import exact_spec, pack_model
 
 #: The most differences in a chain. Their places must fit into one header.
 _LONGEST_CHAIN = 8
@@ -37,10 +37,10 @@ def difference(model: Tensors, base: Tensors | None = None) -> Tensors:
 
     def changes(name: str, shape: tuple[int, ...]) -> Iterator[tuple[Exponents, Levels]]:
         for piece in pieces(shape):
-            exponents, levels = _of_piece(model, name, piece)
+            exponents, levels = _exponents_and_levels(model, name, piece)
             if base is not None:
-                old, old_levels = _of_piece(base, name, piece)
-                # Integers wrap around here, and back in ``put_together``.
+                old, old_levels = _exponents_and_levels(base, name, piece)
+                # Integers wrap around here, and back in ``apply_difference``.
                 levels = levels - piece.moved(old_levels, old, exponents)
                 exponents = exponents - old
             yield exponents, levels
@@ -48,40 +48,40 @@ def difference(model: Tensors, base: Tensors | None = None) -> Tensors:
     sent = dict(model)
     for name, (_, shape) in exact_spec(model).items():
         sent[name] = pack(changes(name, shape))
-        sent[range_of(name)] = np.empty(0, np.int8)  # keeps its place in the order
+        sent[range_tensor_name(name)] = np.empty(0, np.int8)  # keeps its place in the order
     return sent
 
 
-def put_together(sent: Tensors, base: Tensors | None = None) -> Tensors:
+def apply_difference(sent: Tensors, base: Tensors | None = None) -> Tensors:
     """Reverse ``difference``. Raises: ValueError if the tensors do not fit."""
     shapes = exact_spec(sent)
     size = sum(math.prod(shape) * DTYPES[dtype].itemsize for dtype, shape in shapes.values())
     if size > MAX_BODY_BYTES:
         raise ValueError(f"the model claims to have more than {MAX_BODY_BYTES:,} bytes")
     is_complete = all(name.startswith("trainable/") and name in sent for name in shapes)
-    if not is_complete or (base is not None and not can_follow(sent, base)):
+    if not is_complete or (base is not None and not can_diff(sent, base)):
         raise ValueError("the names or shapes of the tensors do not fit")
     model = dict(sent)
     for name, (_, shape) in shapes.items():
         model[name] = np.empty(math.prod(shape), np.int16)
-        model[range_of(name)] = np.empty(count_lines(shape), np.int8)
+        model[range_tensor_name(name)] = np.empty(count_lines(shape), np.int8)
         for piece, sent_exponents, sent_levels in unpack(sent[name], shape):
-            exponents, levels = _of_piece(model, name, piece)
+            exponents, levels = _exponents_and_levels(model, name, piece)
             exponents[:] = sent_exponents
             levels[:] = sent_levels
             if base is not None:
-                old, old_levels = _of_piece(base, name, piece)
+                old, old_levels = _exponents_and_levels(base, name, piece)
                 exponents += old
                 levels += piece.moved(old_levels, old, exponents)
     return model
 
 
-def can_follow(model: Tensors, base: Tensors) -> bool:
+def can_diff(model: Tensors, base: Tensors) -> bool:
     """Returns whether these two models have a difference."""
     return exact_spec(model) == exact_spec(base)
 
 
-def first_useful(sizes: Sequence[int], whole: int) -> int:
+def useful_chain_start(sizes: Sequence[int], whole: int) -> int:
     """Returns from which place on a chain of differences is smaller than the whole model."""
     totals = accumulate(reversed(sizes[-_LONGEST_CHAIN:]))
     return len(sizes) - sum(total < whole for total in totals)
@@ -90,7 +90,7 @@ def first_useful(sizes: Sequence[int], whole: int) -> int:
 class DownloadSizes:
     """Counts the bytes that clients would download, where models are handed over in memory."""
 
-    SAVED = saved("_whole", "_chain", "_models", "_held")
+    SAVED = saved_fields("_whole", "_chain", "_models", "_held")
 
     def __init__(self) -> None:
         #: The sizes of the newest model, and of the differences that lead to it.
@@ -111,11 +111,11 @@ class DownloadSizes:
         self._newest = _levels(model)
         self._models += 1
         self._whole = _size(difference(self._newest))
-        if base is None or not can_follow(self._newest, base):
+        if base is None or not can_diff(self._newest, base):
             self._chain = []
             return
         self._chain.append(_size(difference(self._newest, base)))
-        del self._chain[: first_useful(self._chain, self._whole)]
+        del self._chain[: useful_chain_start(self._chain, self._whole)]
 
     def fetch(self, client: str) -> int:
         """Note that this client gets the newest model. Returns the bytes that it needs for this."""
@@ -127,13 +127,15 @@ class DownloadSizes:
 
 def _levels(model: GlobalModel) -> Tensors:
     """A run may be extended, and then its last version is rounded like the others."""
-    return packed(model.model_copy(update={"final": False})).tensors
+    return pack_model(model.model_copy(update={"final": False})).tensors
 
 
 def _size(tensors: Tensors) -> int:
     return sum(array.nbytes for array in tensors.values())
 
 
-def _of_piece(model: Tensors, name: str, piece: Piece) -> tuple[Exponents, Levels]:
-    exponents = model[range_of(name)][piece.lines]
+def _exponents_and_levels(
+    model: Tensors, name: str, piece: TensorChunk
+) -> tuple[Exponents, Levels]:
+    exponents = model[range_tensor_name(name)][piece.lines]
     return exponents.view(np.int8), model[name][piece.values].view(np.int16)

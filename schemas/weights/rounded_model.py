@@ -1,7 +1,8 @@
 """A model in fewer bits, for ``transfer.bits``.
 
 The rounding depends only on the model, the run's seed and the version. So a client trains from the
-same weights whether it gets the ``packed`` model from RabbitMQ, or the exact one within a process.
+same weights whether it gets the packed model from RabbitMQ, or the exact one within a
+process.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ def is_rounded(model: GlobalModel) -> bool:
     return bool(_to_round(model))
 
 
-def packed(model: GlobalModel) -> GlobalModel:
+def pack_model(model: GlobalModel) -> GlobalModel:
     """Returns the model as it travels to clients. With "auto", ``model_differences`` compresses
     it on the way.
     """
@@ -46,11 +47,11 @@ def packed(model: GlobalModel) -> GlobalModel:
 
 
 def as_received(model: GlobalModel) -> GlobalModel:
-    """Returns the model from which clients train, for an exact or a ``packed`` one."""
+    """Returns the model from which clients train, for an exact or a packed one."""
     if model.plan.bits is None:
         return model
     step = _transform(model.plan.bits)
-    arrived = packed(model).tensors
+    arrived = pack_model(model).tensors
     before = exact_spec(arrived)
     tensors = {name: a for name, a in arrived.items() if not name.startswith(_LIKE)}
     sent = step.spec(before)
@@ -64,14 +65,14 @@ def as_received(model: GlobalModel) -> GlobalModel:
 
 
 def exact_spec(tensors: Tensors) -> Spec:
-    """Returns the dtypes and shapes that the rounded tensors of a ``packed`` model had before."""
+    """Returns the dtypes and shapes that the rounded tensors of a packed model had before."""
     likes = {name: a for name, a in tensors.items() if name.startswith(_LIKE)}
     return {name.removeprefix(_LIKE): (dtype_name(a), a.shape[1:]) for name, a in likes.items()}
 
 
 def saved_bytes(model: GlobalModel) -> int:
-    """Returns how many bytes fewer the tensors of the ``packed`` model have. For "auto", this is an
-    estimate for a whole model: ``DownloadSizes`` has the true sizes.
+    """Returns how many bytes fewer the tensors of the packed model have. For "auto", this
+    is an estimate for a whole model: ``DownloadSizes`` has the true sizes.
     """
     if model.plan.bits is None:
         return 0
@@ -96,11 +97,13 @@ def _to_round(model: GlobalModel) -> Tensors:
     return {
         name: array
         for name, array in model.tensors.items()
-        if name.startswith("trainable/") and array.ndim < MAX_RANK and _saves(array, bits)
+        if name.startswith("trainable/")
+        and array.ndim < MAX_RANK
+        and _rounding_saves_bytes(array, bits)
     }
 
 
-def _saves(array: Array, bits: Bits) -> bool:
+def _rounding_saves_bytes(array: Array, bits: Bits) -> bool:
     if bits == "auto":
         return is_worth_rounding(dtype_name(array), array.shape)
     return is_float(array) and 8 * array.itemsize > bits and array.size >= _LEAST_VALUES

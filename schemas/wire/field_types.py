@@ -46,3 +46,8 @@ class Strict(BaseModel):
     model_config = ConfigDict(
         frozen=True, strict=True, extra="forbid", arbitrary_types_allowed=True
     )
+
+
+def is_site(client: str) -> bool:
+    """Returns whether this is the name of a site. Pooled clients have numbers."""
+    return not client.isdecimal()

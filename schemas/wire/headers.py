@@ -51,7 +51,7 @@ EVALUATION_FIELDS: Mapping[str, type[Strict]] = {AUC_BINS: AucBins}
 TRAINED_ON = "trained_on"
 #: The ``Progress`` of a download or an upload.
 TRANSFER = "transfer"
-#: With "training": its ``Stillness``.
+#: With "training": its ``StallReport``.
 STILL = "still"
 #: With "joined": the site checks the run's task.
 CHECKS_TASK = "checks_task"

@@ -20,19 +20,19 @@ def is_protection(key: str) -> bool:
     return key.startswith(("privacy.", "secure_aggregation.")) or key == "update"
 
 
-def keeps(key: str, approved: str | None, found: str | None) -> bool:
+def protects_as_approved(key: str, approved: str | None, found: str | None) -> bool:
     """Returns whether a run's value is the approved one, or protects more. None: not set."""
     if approved == found or (approved is None and key != "update" and is_protection(key)):
         return True
     if found is None or key not in _AS_STRONG:
         return False
     try:
-        return bool(_AS_STRONG[key](value_of(found), value_of(approved or "[]")))
+        return bool(_AS_STRONG[key](parse_setting(found), parse_setting(approved or "[]")))
     except (ValueError, TypeError, KeyError, UserError):  # the organiser has written both texts
         return False
 
 
-def value_of(text: str) -> Any:
+def parse_setting(text: str) -> Any:
     """Returns the value of a setting. Raises: ValueError, UserError."""
     return from_toml(f"value = {text}", "a setting")["value"]
 

@@ -1,7 +1,7 @@
-"""A glimpse: the present state of a run, sent by its leader for display only.
+"""A snapshot: the present state of a run, sent by its leader for display only.
 
-A glimpse may arrive late or get lost. This does no harm: each glimpse contains the whole
-state, and no decision depends on glimpses.
+A snapshot may arrive late or get lost. This does no harm: each snapshot contains the whole
+state, and no decision depends on snapshots.
 """
 
 from __future__ import annotations
@@ -12,12 +12,12 @@ from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
 from fluffle.schemas.wire.field_types import Count, Metrics, Seconds
 
-#: A glimpse names at most this many turns, and at most this many workers. The other turns and
+#: A snapshot names at most this many turns, and at most this many workers. The other turns and
 #: workers are only counted.
 MAX_NAMED = 20
-#: The file with the newest glimpse, in a run's folder.
+#: The file with the newest snapshot, in a run's folder.
 LIVE = "live.json"
-#: The largest size of a glimpse.
+#: The largest size of a snapshot.
 MAX_BYTES = 64 * 1024
 #: A site reports its work every few seconds. The work is taken to go on for this time.
 SITE_REPORTED_S = 30.0
@@ -55,7 +55,7 @@ class Participant(_Part):
     transfer: _Text = ""
 
 
-class Depth(_Part):
+class QueueDepth(_Part):
     """A queue, with the number of its messages and consumers."""
 
     ready: Count
@@ -67,7 +67,7 @@ class RunStatus(_Part):
 
     run_id: _Text
     #: A number that grows with every start of an aggregator. The number identifies the process that
-    #: sent this glimpse.
+    #: sent this snapshot.
     epoch: Count
     #: The time of this state, in seconds since 1970.
     at: _Moment
@@ -111,7 +111,7 @@ class RunStatus(_Part):
     #: ``experiment.best_by``; empty if it is not set.
     best_by: _Text = ""
     #: The queues of the federation, as last seen by the leader.
-    depths: dict[_Text, Depth] = Field(default_factory=dict, max_length=MAX_NAMED)
+    depths: dict[_Text, QueueDepth] = Field(default_factory=dict, max_length=MAX_NAMED)
     #: A problem with the broker; empty if there is none.
     broker: _Text = ""
     #: The trainings that have failed since the last usable update, and the last reason.
@@ -137,7 +137,7 @@ class RunStatus(_Part):
         return self.model_dump_json().encode()
 
 
-def glimpse_of(body: bytes) -> RunStatus | None:
+def parse_run_status(body: bytes) -> RunStatus | None:
     """Returns the state of a run from these bytes; None if this release cannot read them."""
     if len(body) > MAX_BYTES:
         return None

@@ -14,7 +14,7 @@ from fluffle.schemas.wire.headers import STILL
 _FORMAT = re.compile(r"([0-9]{1,9})( steps)?")
 
 
-class Stillness(NamedTuple):
+class StallReport(NamedTuple):
     """What a worker or site knows about the progress of one training."""
 
     #: The time since the last step or new byte, or else since the work began.

@@ -11,7 +11,7 @@ from fluffle.schemas.wire.headers import TRANSFER
 _FORMAT = re.compile(r"(downloading|uploading|queued) ([0-9]{1,2}|100) ([0-9]{1,12})")
 
 
-class Progress(NamedTuple):
+class TransferProgress(NamedTuple):
     """The state of one transfer."""
 
     #: "downloading" or "uploading", except in ``QUEUED``.
@@ -39,4 +39,4 @@ class Progress(NamedTuple):
 
 
 #: What a site tells instead of a transfer while its training waits in a cluster's queue.
-QUEUED = Progress("queued", 0, 0)
+QUEUED = TransferProgress("queued", 0, 0)

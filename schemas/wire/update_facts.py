@@ -23,10 +23,10 @@ from fluffle.schemas.wire.field_types import (
 )
 
 
-class Origin(Strict):
+class UpdateOrigin(Strict):
     """Which training an update or a failure comes from. ``update_id`` is the turn's id.
 
-    A site has no turns. Its ``update_id`` is ``resident_update_id``. Its ``turn`` is the number of
+    A site has no turns. Its ``update_id`` is ``site_update_id``. Its ``turn`` is the number of
     the version's attempt, counted from 1.
     """
 
@@ -75,7 +75,7 @@ class OptionalFacts(Strict):
         return {name: values[name] for name in OPTIONAL if values[name] is not None}
 
 
-class UpdateFacts(OptionalFacts, Measurements, Origin):
+class UpdateFacts(OptionalFacts, Measurements, UpdateOrigin):
     """All facts of an update."""
 
 

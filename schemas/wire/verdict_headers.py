@@ -40,7 +40,7 @@ def answered_in(sites: Sequence[str], marks: str) -> set[str]:
     return {site for site, mark in zip(sites, marks, strict=False) if mark == "1"}
 
 
-def loss_text(resumed_from: int, newest: int) -> str:
+def lost_versions_text(resumed_from: int, newest: int) -> str:
     """Returns what the logs of both sides say about lost versions."""
     count = newest - resumed_from
     return (

@@ -15,8 +15,8 @@ from fluffle.base.errors import OneLine
 from fluffle.config.python_arguments import Source, resolve
 from fluffle.config.task_defaults import Folders
 from fluffle.plugins.user_code import forget_changed
+from fluffle.results.missing_libraries import warn_of_missing
 from fluffle.results.run_folders import run_folder
-from fluffle.results.update_rows import warn_of_missing
 from fluffle.run_object import Run, keep_task
 from fluffle.runner.launch import launch
 from fluffle.runner.placement import Placement
@@ -156,9 +156,11 @@ def run(
     name = resolved.experiment.experiment.name
     with (
         run_folder(Path(out) if out else None, name) as folder,
-        _alone(),
+        _exclusive_run(),
         data_at(None if data is None else Path(data)),
-        logs.installed("info", "text") if progress and not logs.are_installed() else nullcontext(),
+        logs.command_logging("info", "text")
+        if progress and not logs.is_logging_set_up()
+        else nullcontext(),
         Display(name, quiet=not progress) as display,
         noting_failures() as failures,
     ):
@@ -236,7 +238,7 @@ def one_turn(
 
     resolved = resolve(source, overrides, None if code is None else Path(code), Folders(data))
     start = Path(initial) if isinstance(initial, str | Path) else initial
-    with _alone(), data_at(None if data is None else Path(data)):
+    with _exclusive_run(), data_at(None if data is None else Path(data)):
         return turns.one_turn(resolved.experiment, resolved.code, str(client), start)
 
 
@@ -268,22 +270,25 @@ def baselines(
         UserError: If a run has not finished, was trained by sites or by a Flower app, uses
             ``weights.keep``, or began with given weights and ``initial`` is missing.
     """
-    from fluffle.runner.baselines import Wanted, check_has_baselines, train_baselines
+    from fluffle.runner.baselines import BaselineOptions, check_has_baselines, train_baselines
     from fluffle.sweeps.results import run_folders
 
     start = Path(initial) if isinstance(initial, str | Path) else initial
-    wanted = Wanted(clients, turns, start, None if data is None else Path(data).resolve())
+    wanted = BaselineOptions(clients, turns, start, None if data is None else Path(data).resolve())
     folders = run_folders([Path(r) if isinstance(r, str | Path) else r.folder for r in runs])
     if not folders:
         raise UserError("There is nothing to compare yet: no run in these folders has a version.")
     for folder in folders:
         check_has_baselines(folder, wanted)
-    with _alone(), nullcontext() if logs.are_installed() else logs.installed("info", "text"):
+    with (
+        _exclusive_run(),
+        nullcontext() if logs.is_logging_set_up() else logs.command_logging("info", "text"),
+    ):
         return [row for folder in folders for row in train_baselines(folder, wanted)]
 
 
 @contextmanager
-def _alone() -> Iterator[None]:
+def _exclusive_run() -> Iterator[None]:
     """Inside this context, no other run can start in this process."""
     if not _ONE.acquire(blocking=False):
         raise UserError(

@@ -24,14 +24,14 @@ def main() -> None:
 
 
 def _main() -> None:
-    from fluffle.base.imports import without_collections
-    from fluffle.base.terminal import takes_all_text
+    from fluffle.base.imports import gc_disabled
+    from fluffle.base.terminal import replace_unencodable
 
     for stream in (sys.stdout, sys.stderr):
-        takes_all_text(stream)
+        replace_unencodable(stream)
 
     gc.freeze()  # so the collector also skips all that is imported later
-    with without_collections():
+    with gc_disabled():
         from fluffle.base.errors import UserError
         from fluffle.commands.app import app
 
@@ -44,9 +44,9 @@ def _main() -> None:
     except UserError as error:
         _end(error)
     except OSError as error:
-        from fluffle.aggregator.ledger.disk import is_of_the_disk
+        from fluffle.aggregator.ledger.disk import is_disk_error
 
-        if not is_of_the_disk(error):
+        if not is_disk_error(error):
             raise
         os.dup2(os.open(os.devnull, os.O_WRONLY), 1)  # Python flushes stdout once more at exit
         _end(UserError(f"Cannot write {error.filename or 'the output'}: {error.strerror}"))

@@ -12,19 +12,25 @@ from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary, ref
 
 from fluffle.aggregator import verify as checks
-from fluffle.aggregator.ledger.corruption_checks import blamed
+from fluffle.aggregator.ledger.corruption_checks import diagnose_damage
 from fluffle.aggregator.ledger.facts.client_contributions import client_rows
 from fluffle.aggregator.ledger.facts.failed_clients import failed_clients
 from fluffle.aggregator.ledger.facts.history import history
 from fluffle.aggregator.ledger.provenance import ARCHITECTURE
-from fluffle.aggregator.ledger.summary import kept_summary, summarise
-from fluffle.aggregator.ledger.view import Facts, facts, opened
+from fluffle.aggregator.ledger.summary import stored_summary, summarise
+from fluffle.aggregator.ledger.view import RunFacts, open_ledger, read_run_facts
 from fluffle.base.cores import cores
 from fluffle.base.logs import as_python_warnings
-from fluffle.plugins.user_code import as_registered, registered
+from fluffle.plugins.user_code import as_registered, find_local_class
 from fluffle.results.client_results import with_results
 from fluffle.results.clients_file import number_of
-from fluffle.results.model_loading import TRAINED_WITH, Places, last_stage, plan_of_run, run_model
+from fluffle.results.model_loading import (
+    TRAINED_WITH,
+    SourcePaths,
+    last_stage,
+    plan_of_run,
+    run_model,
+)
 from fluffle.results.update_rows import update_rows
 from fluffle.schemas import Experiment, Plan, Tensors, UserError
 from fluffle.schemas.metadata.table_encoding import Encoding
@@ -100,7 +106,7 @@ class Run:
         self._data = None if data is None else Path(data).resolve()
         self._accept_changes = accept_changes
         self._of_script = model, preprocess
-        with opened(self.folder) as ledger:
+        with open_ledger(self.folder) as ledger:
             self._meta = ledger.meta
         if "experiment" not in self._meta:
             raise UserError(f"{self.folder} does not contain a run yet")
@@ -121,15 +127,15 @@ class Run:
     @cached_property
     def experiment(self) -> Experiment:
         """All settings of the run."""
-        with blamed(self.folder):
+        with diagnose_damage(self.folder):
             return Experiment.stored(self._meta["experiment"])
 
     @property
     def summary(self) -> dict[str, Any]:
         """The summary that ``fluffle run --json`` prints."""
-        if self.status != "running" and (kept := kept_summary(self.folder)):
+        if self.status != "running" and (kept := stored_summary(self.folder)):
             return kept
-        with opened(self.folder) as ledger:
+        with open_ledger(self.folder) as ledger:
             return {**summarise(ledger), "folder": str(self.folder)}
 
     @property
@@ -159,7 +165,7 @@ class Run:
 
         The columns are those of ``fluffle export --format csv``.
         """
-        with opened(self.folder) as ledger:
+        with open_ledger(self.folder) as ledger:
             return as_dataframe(history(ledger), "version")
 
     @property
@@ -176,7 +182,7 @@ class Run:
         ``personal_accuracy`` come from its last counted training. ``fl.baselines`` adds
         ``pooled_accuracy``, ``alone_accuracy`` and so on.
         """
-        with opened(self.folder) as ledger:
+        with open_ledger(self.folder) as ledger:
             return as_dataframe(with_results(ledger, client_rows(ledger)), "client")
 
     # ---- its model
@@ -214,7 +220,7 @@ class Run:
         """
         from fluffle.results.export import read_weights
 
-        with opened(self.folder) as ledger:
+        with open_ledger(self.folder) as ledger:
             return read_weights(ledger, str(version)).tensors
 
     def server_arrays(self, version: int | str = "last") -> Tensors:
@@ -233,7 +239,7 @@ class Run:
         """
         from fluffle.results.export import read_weights
 
-        with opened(self.folder) as ledger:
+        with open_ledger(self.folder) as ledger:
             number = read_weights(ledger, str(version)).version
             state = ledger.store.read(ledger.file_of(number))
         return {k.removeprefix("server/"): a for k, a in state.items() if k.startswith("server/")}
@@ -367,12 +373,12 @@ class Run:
 
         if client is None:
             return None
-        with opened(self.folder) as ledger:
+        with open_ledger(self.folder) as ledger:
             return state_of(ledger, number_of(ledger, str(client)))
 
     @property
-    def _places(self) -> Places:
-        return Places(self.code, self._data, self._accept_changes, *self._of_script)
+    def _places(self) -> SourcePaths:
+        return SourcePaths(self.code, self._data, self._accept_changes, *self._of_script)
 
     @property
     def _task(self) -> type | None:
@@ -445,7 +451,7 @@ class Run:
         Raises:
             UserError: If you ask for a replay of a run without ``aggregation.keep_updates``.
         """
-        with opened(self.folder) as ledger:
+        with open_ledger(self.folder) as ledger:
             problems = checks.verify(ledger)
             if problems or not replay:
                 return Verified(tuple(problems))
@@ -467,10 +473,10 @@ class Run:
         return f"<table>{cells}</table>"
 
     def _shown(self) -> list[tuple[str, str]]:
-        from fluffle.monitor.terminal_display import progress_rows, readable
+        from fluffle.monitor.terminal_display import metric_rows, progress_rows
 
         now = self._facts
-        with opened(self.folder) as ledger:
+        with open_ledger(self.folder) as ledger:
             failed = [entry.client for entry in failed_clients(ledger)]
         named = ", ".join(failed[:_NAMED_CLIENTS]) + (", …" if failed[_NAMED_CLIENTS:] else "")
         return [
@@ -479,13 +485,13 @@ class Run:
             ("updates", f"{now.counted:,}"),
             *([("failures", f"{now.failures:,}")] if now.failures else []),
             *([("failed clients", named)] if failed else []),
-            *readable(now.metrics, now.experiment.experiment.best_by),
+            *metric_rows(now.metrics, now.experiment.experiment.best_by),
         ]
 
     @property
-    def _facts(self) -> Facts:
-        with opened(self.folder) as ledger:
-            return facts(ledger)
+    def _facts(self) -> RunFacts:
+        with open_ledger(self.folder) as ledger:
+            return read_run_facts(ledger)
 
 
 #: The task that was passed in Python for each run. As an attribute, it could not be pickled.
@@ -497,7 +503,7 @@ def keep_task(run: Run, name: str) -> None:
     ``torch_task`` takes the same name. A run that has stored its layers need not keep the task,
     which holds the data.
     """
-    task = registered(name, "task")
+    task = find_local_class(name, "task")
     if task is not None and not (run.folder / ARCHITECTURE).exists():
         _TASKS[run] = task
         TRAINED_WITH[run.folder.resolve()] = ref(task)

@@ -21,15 +21,15 @@ from fluffle.aggregator.coordinator.coordinator import Coordinator
 from fluffle.aggregator.coordinator.effects import (
     Assign,
     CallAt,
-    Checkpoint,
     Finish,
     Hold,
     MakeVersion,
+    ResumeState,
 )
 from fluffle.aggregator.strategies.registry import make_strategy
 from fluffle.schemas import ClientFailed, ClientUpdate, Experiment, RunStamp
-from fluffle.schemas.messages import resident_update_id
-from fluffle.schemas.wire.stall_header import Stillness
+from fluffle.schemas.messages import site_update_id
+from fluffle.schemas.wire.stall_header import StallReport
 
 RUN = RunStamp(run_id="run", run_started=1, epoch=1)
 WEIGHTS = {"trainable/0": np.ones(1, np.float32)}
@@ -85,7 +85,7 @@ class World:
         tables = {"experiment": {"versions": 10**6}, "evaluation": {"every_updates": 0}, **tables}
         self.experiment = Experiment.model_validate(tables)
         strategy = make_strategy(self.experiment)
-        self.coordinator = Coordinator(self.experiment, strategy, RUN, Checkpoint())
+        self.coordinator = Coordinator(self.experiment, strategy, RUN, ResumeState())
         self.constants = (self.experiment, strategy, RUN, self.coordinator.plan)
         self.has_sites = bool(self.experiment.residents)
         self.players = {name: Player() for name in ("abc" if self.has_sites else "012")}
@@ -159,7 +159,7 @@ class World:
         base = self.players[name].base
         about = {"run": RUN, "client": name, "base_version": base, "worker": name}
         if self.has_sites:
-            return {**about, "update_id": resident_update_id("run", name, base, 0), "turn": 1}
+            return {**about, "update_id": site_update_id("run", name, base, 0), "turn": 1}
         return {**about, "update_id": self.turns[name].assignment_id, "turn": self.turns[name].turn}
 
     def begin(self, player: Player) -> None:
@@ -174,8 +174,8 @@ class World:
             for name, player in self.players.items():
                 if player.does in ("trains", "hangs"):
                     still_s = self.now - player.since if player.does == "hangs" else 0
-                    stillness = Stillness(int(still_s), has_steps=True)
-                    self.take(self.coordinator.on_report(name, self.now, stillness))
+                    stall_report = StallReport(int(still_s), has_steps=True)
+                    self.take(self.coordinator.on_report(name, self.now, stall_report))
             self.judge_wait()
             if self.now >= end:
                 return
@@ -283,7 +283,7 @@ class World:
         coordinator = self.coordinator
         pauses = [
             dict.fromkeys(known, True) if isinstance(known, set) else known
-            for known in vars(coordinator.attendance.pauses).values()
+            for known in vars(coordinator.liveness.hangs).values()
         ]
         clients = [
             repr((

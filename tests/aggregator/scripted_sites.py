@@ -12,9 +12,9 @@ from fluffle.aggregator.run_context import RunContext
 from fluffle.aggregator.service import AggregatorService
 from fluffle.broker import Envelope
 from fluffle.schemas import ClientUpdate, Evaluation, Event, Tensors
-from fluffle.schemas.messages import resident_update_id
+from fluffle.schemas.messages import site_update_id
 from fluffle.schemas.wire.auc_bins import AucBins
-from fluffle.schemas.wire.stall_header import Stillness
+from fluffle.schemas.wire.stall_header import StallReport
 from tests.aggregator.scripted import MODEL, Federation, noise
 
 
@@ -65,7 +65,7 @@ class SiteFederation(Federation):
         base = self.coordinator.version if base is None else base
         update = ClientUpdate(
             run=self.coordinator.run,
-            update_id=resident_update_id("run", site, base, attempt),
+            update_id=site_update_id("run", site, base, attempt),
             client=site,
             turn=attempt + 1,
             base_version=base,
@@ -89,7 +89,7 @@ class SiteFederation(Federation):
     def report(self, site: str, still_s: int, has_steps: bool = False) -> None:
         """The site says that it trains, and has made no progress for so long."""
         event = Event(run=self.coordinator.run, kind="training", worker=site, client=site)
-        self.worker.emit(Envelope.of(event, Stillness(still_s, has_steps).headers()))
+        self.worker.emit(Envelope.of(event, StallReport(still_s, has_steps).headers()))
         self.settle()
 
     def share(self, site: str, version: int | None = None, **metrics: float) -> None:

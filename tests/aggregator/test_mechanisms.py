@@ -11,10 +11,10 @@ import pytest
 
 from fluffle.aggregator.mechanisms.banded import BandedMf, square_root
 from fluffle.aggregator.mechanisms.base import Sensitivity
-from fluffle.aggregator.mechanisms.noise import from_seed, from_system, normals, uniforms
+from fluffle.aggregator.mechanisms.noise import normals, seeded_noise, system_noise, uniforms
 from fluffle.aggregator.mechanisms.registry import column_of
 from fluffle.aggregator.strategies.base import model_of
-from fluffle.aggregator.strategies.registry import make_strategy, protected
+from fluffle.aggregator.strategies.registry import make_strategy, with_privacy
 from fluffle.aggregator.strategies.wrappers.central_privacy import GRID
 from fluffle.schemas import ClientUpdate, Experiment, RunStamp, UserError
 
@@ -57,7 +57,7 @@ def experiment(separation: int = 1, **privacy: Any) -> Experiment:
 
 
 def test_noise_is_standard_normal_and_new_for_every_step_tensor_and_block() -> None:
-    source = from_seed(KEY)
+    source = seeded_noise(KEY)
     places = [(s, t, b) for s in (0, 1, 11) for t in ("trainable/0", "trainable/1") for b in (0, 1)]
     drawn = np.stack([source(*place, 20_000) for place in places])
     flat = np.sort(drawn.reshape(-1))
@@ -85,14 +85,14 @@ def test_bits_are_those_of_shake_256() -> None:
 
 
 def test_noise_of_the_system_is_never_the_same() -> None:
-    one, other = (from_system()(0, "trainable/0", 0, 1000) for _ in range(2))
+    one, other = (system_noise()(0, "trainable/0", 0, 1000) for _ in range(2))
     assert not (one == other).any()
     assert abs(np.corrcoef(one, other)[0, 1]) < 0.2
 
 
 def test_a_noisy_sum_has_no_bit_below_the_grid() -> None:
     given = experiment()
-    strategy = protected(make_strategy(given), given, from_seed(KEY))
+    strategy = with_privacy(make_strategy(given), given, seeded_noise(KEY))
     state = strategy.init({"trainable/0": np.zeros(500)})
     state = strategy.step(strategy.accept(state, update(np.full(500, 1e-3)), 0))
     unit = 2.0 ** np.floor(np.log2(GRID * 1.5 * 2.0))
@@ -169,7 +169,7 @@ def test_the_noise_of_a_run_is_the_inverse_of_the_matrix() -> None:
     # Given forty versions of nothing but noise
     given, n, size = experiment(mechanism="banded-mf", separation=6), 40, 4000
     column = column_of(given)
-    strategy = protected(make_strategy(given), given, from_seed(KEY), column)
+    strategy = with_privacy(make_strategy(given), given, seeded_noise(KEY), column)
     state = strategy.init({"trainable/0": np.zeros(size)})
     noises = []
     for _ in range(n):
@@ -178,7 +178,7 @@ def test_the_noise_of_a_run_is_the_inverse_of_the_matrix() -> None:
         noises.append(model_of(state)["trainable/0"] - before)
         assert sum(name.startswith("server/noise_") for name in state) <= len(column) - 1
     # Then it is C^-1 of independent noise of z C, row by row
-    z = np.stack([3.0 * from_seed(KEY)(t, "trainable/0", 0, size) for t in range(n)])
+    z = np.stack([3.0 * seeded_noise(KEY)(t, "trainable/0", 0, size) for t in range(n)])
     rows = np.linalg.inv(dense(column, n))
     y = np.stack(noises)
     np.testing.assert_allclose(y, rows @ z, atol=1e-4)

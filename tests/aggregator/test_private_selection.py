@@ -181,7 +181,7 @@ def test_nobody_takes_the_place_of_who_fails_or_drops_out(tmp_path: Path) -> Non
     # When its turn is overdue, the version is made of who answered
     federation.wait(601.0)
     assert coordinator.version >= 1
-    assert second.client not in [fold.client for fold in coordinator.buffer.closed]
+    assert second.client not in [record.client for record in coordinator.buffer.closed]
     # And what travels tells how many are expected, not how many came
     model = federation.worker.newest_model()
     assert model is not None

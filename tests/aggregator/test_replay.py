@@ -201,7 +201,7 @@ def test_a_run_that_ends_with_a_recorded_open_buffer_ends_well(tmp_path: Path) -
     federation.answer(1)
     # When its time is over
     federation.wait(60.0)
-    # Then all three are unused, and nothing waits that a longer run would fold
+    # Then all three are unused, and nothing waits that a longer run would count
     assert federation.service.outcome == "failed"  # no update has counted
     ledger = LedgerReader(tmp_path)
     assert ledger.count("updates WHERE disposition = 'unused'") == 3

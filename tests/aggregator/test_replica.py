@@ -13,16 +13,16 @@ from pathlib import Path
 
 import pytest
 
-from fluffle.aggregator.ledger.change_capture import Recorder
+from fluffle.aggregator.ledger.change_capture import RecordingConnection
 from fluffle.aggregator.ledger.writer import Ledger, StaleLeader
 from fluffle.aggregator.replication import log_entry, replica
-from fluffle.aggregator.replication.log_entry import Entry, Position
-from fluffle.aggregator.replication.mirror import Mirror
+from fluffle.aggregator.replication.log_entry import LogEntry, LogPosition
+from fluffle.aggregator.replication.mirror import FolderMirror
 from fluffle.aggregator.replication.replica import Replica
 from fluffle.aggregator.verify import verify
 from fluffle.broker import Closed, Envelope
 from fluffle.schemas import Experiment, UserError
-from tests.aggregator.ledger.test_ledger import fold, made
+from tests.aggregator.ledger.test_ledger import made, update_record
 
 #: Where a leader dies, from the transaction on.
 BEFORE_APPEND, BEFORE_READ_BACK, BEFORE_COMMIT, BEFORE_ACK = range(4)
@@ -82,7 +82,7 @@ class Mortal(Replica):
 
     dies_at: int | None = None
 
-    def record(self, db: Recorder) -> None:
+    def record(self, db: RecordingConnection) -> None:
         super().record(db)
         if self.dies_at == BEFORE_COMMIT:
             raise Killed
@@ -116,10 +116,10 @@ class Host:
         assert self.ledger is not None
         self.reader.dies_at = self.replica.dies_at = dies_at
         taken, version = queue[:3], self.ledger.latest_version()
-        new = [turn for turn in taken if not self.ledger.seen(fold(turn).update_id)]
+        new = [turn for turn in taken if not self.ledger.seen(update_record(turn).update_id)]
         if new:
-            folds = [fold(turn, version) for turn in new]
-            self.ledger.make_version(made(version + 1, *folds), {}, 0.0, keep=3)
+            records = [update_record(turn, version) for turn in new]
+            self.ledger.make_version(made(version + 1, *records), {}, 0.0, keep=3)
         if dies_at == BEFORE_ACK:
             raise Killed
         del queue[: len(taken)]
@@ -201,7 +201,7 @@ def test_what_was_acked_is_counted_once_whoever_dies_whenever(
     # Then each is counted once, and the other host has the same ledger and weights
     assert leader.ledger is not None
     counted = leader.ledger.query("SELECT update_id FROM updates WHERE disposition = 'counted'")
-    assert sorted(counted) == sorted((fold(turn).update_id,) for turn in range(1, 31))
+    assert sorted(counted) == sorted((update_record(turn).update_id,) for turn in range(1, 31))
     assert verify(leader.ledger) == []
     last = leader.ledger.latest_version()
     leader.die()
@@ -284,7 +284,7 @@ def test_a_run_that_went_on_without_the_log_is_not_overwritten(
     alone = Ledger(first.folder)
     alone.open_run(Experiment(), "run", 1000)
     alone.lead()
-    alone.make_version(made(1, fold(1)), {}, 0.0, keep=3)
+    alone.make_version(made(1, update_record(1)), {}, 0.0, keep=3)
     alone.close()
     # When it is to be replicated again
     again = host("a")
@@ -302,8 +302,8 @@ def test_a_run_of_one_host_is_replicated_from_then_on(
     alone.open_run(Experiment(), "run", 1000)
     alone.lead()
     for version in range(3):
-        folds = [fold(3 * version + i, version - 1) for i in range(3)] if version else []
-        alone.make_version(made(version, *folds), {}, 0.0, keep=3)
+        records = [update_record(3 * version + i, version - 1) for i in range(3)] if version else []
+        alone.make_version(made(version, *records), {}, 0.0, keep=3)
     alone.close()
     # When it goes on with it, and its host is lost
     first = host("a")
@@ -323,11 +323,11 @@ def test_a_folder_has_one_host(host: Callable[[str], Host]) -> None:
 
 
 def test_statements_touch_the_ledger_only(disk: Path) -> None:
-    mirror = Mirror(disk)
-    at = Position(1, "a", 0)
+    mirror = FolderMirror(disk)
+    at = LogPosition(1, "a", 0)
     for sql in (f"ATTACH '{disk / 'other'}' AS other", "PRAGMA journal_mode = DELETE"):
         with pytest.raises(sqlite3.DatabaseError, match="not authorized"):
-            mirror.apply(Entry("b", "a", 2, statements=[(sql, [()])]), at)
+            mirror.apply(LogEntry("b", "a", 2, statements=[(sql, [()])]), at)
     mirror.close()
 
 

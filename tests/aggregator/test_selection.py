@@ -14,7 +14,7 @@ import pytest
 
 from fluffle.aggregator.coordinator.client_selector import Selector
 from fluffle.aggregator.coordinator.concurrent_turns import ConcurrentTurns
-from fluffle.aggregator.coordinator.effects import Checkpoint
+from fluffle.aggregator.coordinator.effects import ResumeState
 from fluffle.aggregator.ledger.reader import LedgerReader
 from fluffle.aggregator.selections.base import AllBut, Counted, Moment, Selection
 from fluffle.aggregator.selections.min_separation import MinSeparation
@@ -92,7 +92,7 @@ def test_who_is_done_and_there_is_chosen_though_all_others_are_away() -> None:
     )
     assert selector.choose(1, 0, 1, 0.0, taken={"0"}, in_buffer=set()) == []
     assert selector.next_arrival == 100.0
-    selector.freed("0")
+    selector.mark_free("0")
     assert selector.choose(2, 0, 1, 1.0, taken=(), in_buffer=set()) == ["0"]
 
 
@@ -300,7 +300,7 @@ def test_clients_that_wait_neither_slow_nor_narrow_the_choice() -> None:
 
     run = RunStamp(run_id="run", run_started=1, epoch=1)
     plan = Plan.of(many, "delta")
-    turns = ConcurrentTurns(many, run, Checkpoint(), plan, Selector(many, Counting()))
+    turns = ConcurrentTurns(many, run, ResumeState(), plan, Selector(many, Counting()))
     # When 200 turns are issued in 40 versions
     for version in range(40):
         turns.start_version()

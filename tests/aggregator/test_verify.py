@@ -15,16 +15,16 @@ import pytest
 from fluffle.aggregator.coordinator.effects import UpdateRecord
 from fluffle.aggregator.ledger.reader import LedgerReader
 from fluffle.aggregator.ledger.update_archive import UPDATES
-from fluffle.aggregator.ledger.weights_store import Store
+from fluffle.aggregator.ledger.weights_store import WeightsStore
 from fluffle.aggregator.ledger.writer import Ledger
 from fluffle.aggregator.verify import verify
-from fluffle.aggregator.verify.broker_state import seen_at_broker, unpublished_end, wrong_at_broker
+from fluffle.aggregator.verify.broker_state import broker_facts, broker_mismatches, unpublished_end
 from fluffle.broker import Envelope
 from fluffle.broker.admin.federation_state import FederationView
 from fluffle.broker.parts import Parts
 from fluffle.commands.verify import verify_run
 from fluffle.schemas import Experiment, GlobalModel, UserError, decode, tensors_sha256
-from fluffle.schemas.messages import resident_update_id
+from fluffle.schemas.messages import site_update_id
 from tests.aggregator.ledger.test_ledger import made
 from tests.aggregator.scripted import Federation
 
@@ -246,7 +246,7 @@ def test_missing_and_damaged_weights_are_named(
 def test_other_weights_under_the_right_name_are_named(tmp_path: Path) -> None:
     # Given a file that is whole, and of version 6 by its name, but another model
     folder = finished(tmp_path)
-    name = Store(folder).write("model", 6, 1, {"model/trainable/0": np.ones(3, np.float32)})
+    name = WeightsStore(folder).write("model", 6, 1, {"model/trainable/0": np.ones(3, np.float32)})
     found = violations(folder, f"UPDATE versions SET file = '{name}' WHERE version = 6")
     assert found == [f"the weights of version 6 do not match their hash in the ledger: {name}"]
 
@@ -281,7 +281,7 @@ def test_a_truncated_segment_is_named(tmp_path: Path) -> None:
 
 def test_files_that_no_row_names_harm_nobody(tmp_path: Path) -> None:
     folder = finished(tmp_path)
-    Store(folder).write("model", 7, 1, {"model/trainable/0": np.ones(3, np.float32)})
+    WeightsStore(folder).write("model", 7, 1, {"model/trainable/0": np.ones(3, np.float32)})
     (folder / UPDATES / "updates-e9-000001.msgpack").write_bytes(b"half an upd")
     with (folder / UPDATES / "updates-e1-000001.msgpack").open("ab") as file:
         file.write(b"what came after the last record")
@@ -405,7 +405,7 @@ def test_a_model_in_parts_is_compared_by_the_hash_in_its_notice(published: Publi
 
     def found(sha256):
         notice = Parts.anew(10**7).notice(Envelope.of(model, {"weights_sha256": sha256}))
-        return list(wrong_at_broker(ledger, FederationView("there", newest=notice)))
+        return list(broker_mismatches(ledger, FederationView("there", newest=notice)))
 
     assert found(tensors_sha256(model.tensors)) == []
     assert found(f"{tensors_sha256(model.tensors)} in 8 bits") == []
@@ -414,9 +414,9 @@ def test_a_model_in_parts_is_compared_by_the_hash_in_its_notice(published: Publi
 
 def test_what_a_run_published_is_in_its_ledger(published: Published) -> None:
     ledger, model = published
-    assert list(wrong_at_broker(ledger, sight(model))) == []
+    assert list(broker_mismatches(ledger, sight(model))) == []
     assert unpublished_end(ledger, sight(model)) is None
-    said = "\n".join(seen_at_broker(ledger, sight(model, updates=2, rejected=3)))
+    said = "\n".join(broker_facts(ledger, sight(model, updates=2, rejected=3)))
     assert "the newest model on the broker is version 6 of the leader's epoch 1" in said
     assert "2 messages wait for an aggregator; the ledger has 18 counted" in said
     assert "3 messages are in the queue updates.rejected; this run rejected 0. The other" in said
@@ -434,7 +434,7 @@ def test_a_model_that_the_ledger_does_not_know_is_named(
     published: Published, changes: dict[str, int], says: str
 ) -> None:
     ledger, model = published
-    found = list(wrong_at_broker(ledger, sight(model.model_copy(update=changes))))
+    found = list(broker_mismatches(ledger, sight(model.model_copy(update=changes))))
     assert says in "\n".join(found)
 
 
@@ -447,7 +447,7 @@ def test_a_model_of_an_epoch_that_cannot_be_is_named(
 ) -> None:
     ledger, model = published
     run = model.run.model_copy(update={"epoch": epoch})
-    assert says in next(wrong_at_broker(ledger, sight(model.model_copy(update={"run": run}))))
+    assert says in next(broker_mismatches(ledger, sight(model.model_copy(update={"run": run}))))
 
 
 def test_a_finished_run_has_published_its_end(published: Published) -> None:
@@ -462,13 +462,13 @@ def test_what_cannot_be_compared_is_said(published: Published) -> None:
     ledger, model = published
     run = model.run.model_copy(update={"run_id": "other"})
     other = sight(model.model_copy(update={"run": run}))
-    assert list(wrong_at_broker(ledger, other)) == []
+    assert list(broker_mismatches(ledger, other)) == []
     assert "the newest model on the broker belongs to another run" in next(
-        seen_at_broker(ledger, other)
+        broker_facts(ledger, other)
     )
-    assert "the broker has no model" in next(seen_at_broker(ledger, sight(None)))
+    assert "the broker has no model" in next(broker_facts(ledger, sight(None)))
     refused = FederationView("there", unseen=["the newest model (ACCESS_REFUSED)"])
-    assert list(seen_at_broker(ledger, refused)) == [
+    assert list(broker_facts(ledger, refused)) == [
         "the newest model (ACCESS_REFUSED) could not be read"
     ]
 
@@ -485,7 +485,7 @@ def test_versions_from_before_a_site_joined_have_their_own_quorum(tmp_path: Path
     ledger = ledger_of("a")
     ledger.make_version(made(0), {}, 0.0, keep=3)
     update = UpdateRecord(
-        update_id=resident_update_id("run", "a", 0, 0),
+        update_id=site_update_id("run", "a", 0, 0),
         client="a",
         turn=1,
         base_version=0,

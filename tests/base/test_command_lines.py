@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from fluffle.base.command_lines import to_paste
+from fluffle.base.command_lines import shell_command
 
 
 def test_a_command_on_the_path_is_named_as_it_was_typed(
@@ -19,12 +19,12 @@ def test_a_command_on_the_path_is_named_as_it_was_typed(
     command.touch(0o755)
     monkeypatch.setattr(sys, "argv", [str(command), "run"])
     # When it is not on the path, its path is said; when it is, its name
-    assert to_paste("report", Path("runs/a b")) == f"{command} report 'runs/a b'"
+    assert shell_command("report", Path("runs/a b")) == f"{command} report 'runs/a b'"
     monkeypatch.setenv("PATH", str(tmp_path))
-    assert to_paste("report", "runs/a") == "fluffle report runs/a"
+    assert shell_command("report", "runs/a") == "fluffle report runs/a"
 
 
 def test_a_module_is_started_as_one(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys, "argv", ["/somewhere/fluffle/__main__.py", "run"])
     monkeypatch.setattr(shutil, "which", lambda name: None)
-    assert to_paste("run", "e.toml") == f"{shlex.quote(sys.executable)} -m fluffle run e.toml"
+    assert shell_command("run", "e.toml") == f"{shlex.quote(sys.executable)} -m fluffle run e.toml"

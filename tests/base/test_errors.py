@@ -2,7 +2,7 @@
 
 import pytest
 
-from fluffle.base.errors import nearest
+from fluffle.base.errors import closest_name
 
 
 @pytest.mark.parametrize(
@@ -17,4 +17,4 @@ from fluffle.base.errors import nearest
     ],
 )
 def test_the_name_that_was_meant_is_found_whatever_its_case(name, known, meant):
-    assert nearest(name, known) == meant
+    assert closest_name(name, known) == meant

@@ -11,7 +11,7 @@ import threading
 
 import pytest
 
-from fluffle.base.logs import EVERY_S, FIRST, Lines, installed, written_by
+from fluffle.base.logs import EVERY_S, FIRST, LineHandler, command_logging, redirect_logs
 
 _log = logging.getLogger("fluffle.test")
 
@@ -21,7 +21,7 @@ class Shown:
 
     def __init__(self) -> None:
         self.lines: list[str] = []
-        self.handler = Lines("text")
+        self.handler = LineHandler("text")
         self.handler.write = self.lines.append
         self.handler.setFormatter(logging.Formatter())
 
@@ -65,7 +65,7 @@ def test_what_is_to_be_shown_seldom_is_and_what_has_no_kind_always() -> None:
 
 def test_a_record_is_an_object_where_programs_read() -> None:
     lines: list[str] = []
-    with installed("info", "json"), written_by(lines.append):
+    with command_logging("info", "json"), redirect_logs(lines.append):
         _log.info("version %d\nis the last", 7)
         _log.debug("not shown")
         try:
@@ -86,7 +86,7 @@ def test_lines_of_many_threads_do_not_merge(capfd: pytest.CaptureFixture[str]) -
         for _ in range(200):
             _log.info("%s", name * 60)
 
-    with installed("info", "text"):
+    with command_logging("info", "text"):
         threads = [threading.Thread(target=work, args=(name,)) for name in "abcd"]
         for thread in threads:
             thread.start()
@@ -110,7 +110,7 @@ def test_a_program_that_uses_the_library_sees_nothing_that_it_has_not_asked_for(
 def test_installed_handlers_are_gone_afterwards() -> None:
     logger = logging.getLogger("fluffle")
     before = [*logger.handlers], logger.level, logger.propagate
-    with installed("debug", "text"):
+    with command_logging("debug", "text"):
         assert logger.level == logging.DEBUG
     assert ([*logger.handlers], logger.level, logger.propagate) == before
 
@@ -126,7 +126,7 @@ def test_a_line_is_written_in_one_piece(monkeypatch: pytest.MonkeyPatch) -> None
 
     monkeypatch.setattr(sys, "stdout", Out())
     # When something is logged
-    with installed("info", "text"):
+    with command_logging("info", "text"):
         _log.info("one")
         _log.info("two")
     # Then nobody can come between a line and its end

@@ -11,33 +11,50 @@ from pathlib import Path
 import pytest
 
 import fluffle
-from fluffle.base.old_names import MOVED
+from fluffle.base.old_names import MOVED, REMOVED_PACKAGES, RENAMED
 
 pytestmark = pytest.mark.filterwarnings("ignore:.* has moved:FutureWarning")
-PATHS = [
-    pytest.param(old, new, marks=[pytest.mark.tensorflow] if ".keras." in new else [])
-    for old, new in MOVED.items()
-]
+
+
+def test_each_old_path_leads_to_a_file_and_hides_none() -> None:
+    def exists(module: str) -> bool:
+        path = Path(fluffle.__file__).parent.joinpath(*module.split("."))
+        return path.with_suffix(".py").exists() or (path / "__init__.py").exists()
+
+    assert [new for new in (*MOVED.values(), *RENAMED) if not exists(new)] == []
+    assert [old for old in (*MOVED, *REMOVED_PACKAGES) if exists(old)] == []
 
 
 @pytest.mark.slow
 @pytest.mark.extras
-@pytest.mark.parametrize(("old", "new"), PATHS)
+@pytest.mark.tensorflow
+@pytest.mark.parametrize(("old", "new"), MOVED.items())
 def test_an_old_path_gives_the_module_itself(old: str, new: str) -> None:
-    if new.endswith("torch_networks"):
-        pytest.importorskip("torch")
+    for word, library in {"torch": "torch", "flower": "flwr"}.items():
+        if word in new:
+            pytest.importorskip(library)
     module = importlib.import_module(f"fluffle.{old}")
     assert module is sys.modules[f"fluffle.{new}"]
     assert module.__spec__ is not None
     assert module.__spec__.name == f"fluffle.{new}"
 
 
+def test_an_old_name_warns_and_an_unknown_one_is_not_found() -> None:
+    from fluffle.aggregator.coordinator import outliers
+
+    with pytest.warns(FutureWarning, match=r"Recent has moved: use fluffle\..*\.OutlierDetector"):
+        assert outliers.Recent is outliers.OutlierDetector
+    assert not hasattr(outliers, "Unknown")
+
+
 def test_the_warning_names_the_new_path_and_the_line_of_the_import(tmp_path: Path) -> None:
     (tmp_path / "mine.py").write_text("import fluffle\nfrom fluffle import metrics\n")
     command = [sys.executable, "-c", "import mine; print(mine.metrics.__name__)"]
     process = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=True)
-    assert process.stdout == "fluffle.monitor.metrics\n"
-    warning = "mine.py:2: FutureWarning: fluffle.metrics has moved: import fluffle.monitor.metrics"
+    assert process.stdout == "fluffle.monitor.prometheus\n"
+    warning = (
+        "mine.py:2: FutureWarning: fluffle.metrics has moved: import fluffle.monitor.prometheus"
+    )
     assert warning in process.stderr
 
 

@@ -10,7 +10,7 @@ from typer.testing import CliRunner
 
 from fluffle.commands.app import app
 from fluffle.schemas import UserError
-from fluffle.worker.services.answer_journal import Journal
+from fluffle.worker.services.answer_journal import AnswerJournal
 from tests.runs import write_run
 
 
@@ -78,5 +78,5 @@ def test_a_journal_is_appended_to_no_other_file(
     write(path)
     before = path.read_bytes()
     with pytest.raises(UserError, match="already exists and is not a journal"):
-        Journal(path)
+        AnswerJournal(path)
     assert path.read_bytes() == before

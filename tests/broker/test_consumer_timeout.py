@@ -8,7 +8,11 @@ from typing import Any
 import pytest
 
 from fluffle.broker import Envelope
-from fluffle.broker.admin.consumer_timeout import needed_s, setting, too_short
+from fluffle.broker.admin.consumer_timeout import (
+    required_timeout_s,
+    timeout_setting_ms,
+    timeout_warning,
+)
 from fluffle.broker.rabbitmq.broker import RabbitMQBroker
 from fluffle.schemas import Experiment
 from tests.node import Node
@@ -37,15 +41,17 @@ def test_what_outlasts_a_server_is_said(
     version: str, tables: dict[str, Any], said: str | None
 ) -> None:
     experiment = Experiment.model_validate(tables)
-    warning = too_short(experiment, version)
+    warning = timeout_warning(experiment, version)
     if said is None:
         assert warning is None
     else:
         assert warning is not None
         assert said in warning
         # And the setting that is asked for is long enough
-        assert setting(needed_s(experiment)) in warning
-        assert int(setting(needed_s(experiment))) > 1000 * needed_s(experiment)
+        assert timeout_setting_ms(required_timeout_s(experiment)) in warning
+        assert int(timeout_setting_ms(required_timeout_s(experiment))) > 1000 * required_timeout_s(
+            experiment
+        )
 
 
 @pytest.mark.slow
@@ -55,7 +61,7 @@ def test_a_turn_outlasts_the_servers_timeout_where_queues_have_their_own(
 ) -> None:
     with closing(RabbitMQBroker(rabbitmq.url, federation).aggregator()) as port:
         assert port.lead(20)
-        if too_short(LONG, port.server_version):
+        if timeout_warning(LONG, port.server_version):
             pytest.skip(f"RabbitMQ {port.server_version} knows one timeout for all queues")
     # Given a server that takes unacked messages back after five seconds (it looks once a minute),
     # and a worker that trains for longer than that

@@ -13,8 +13,8 @@ import pytest
 
 from fluffle.broker import Envelope
 from fluffle.broker.admin.private_server import Node
-from fluffle.broker.rabbitmq.amqp.base_port import Settings
-from fluffle.broker.rabbitmq.amqp.broker_url import completed
+from fluffle.broker.rabbitmq.amqp.base_port import ConnectionSettings
+from fluffle.broker.rabbitmq.amqp.broker_url import add_url_parameters
 from fluffle.broker.rabbitmq.amqp.connection import Link, refused_backoff
 from fluffle.broker.rabbitmq.amqp.credentials import Credentials, Refusals
 from fluffle.broker.rabbitmq.broker import RabbitMQBroker
@@ -51,8 +51,8 @@ def test_a_password_file_that_goes_is_said_and_looked_for(tmp_path: Path) -> Non
     # Given a connection's credentials
     file = tmp_path / "password"
     file.write_text("word\n")
-    url = completed("amqp://site@host/%2F", None, None, None, file)
-    (credentials,) = Settings(url, Topology(), None, 1.0, 20).credentials("test")
+    url = add_url_parameters("amqp://site@host/%2F", None, None, None, file)
+    (credentials,) = ConnectionSettings(url, Topology(), None, 1.0, 20).credentials("test")
     # When the file is away for a moment
     file.unlink()
     with pytest.raises(UserError, match="cannot read the password from"):
@@ -66,8 +66,8 @@ def test_a_link_waits_for_a_password_file_that_is_away(tmp_path: Path, said: lis
     # Given a link that was connected, and has to connect again
     file = tmp_path / "password"
     file.write_text("word\n")
-    url = completed("amqp://site@host/%2F", None, None, None, file)
-    hosts = Settings(url, Topology(), None, 1.0, 20).credentials("test")
+    url = add_url_parameters("amqp://site@host/%2F", None, None, None, file)
+    hosts = ConnectionSettings(url, Topology(), None, 1.0, 20).credentials("test")
     link = Link(hosts, "test", lambda error: None, threading.Condition(), Refusals())
     link._settled.set()
     # When the file is away at that moment
@@ -109,7 +109,7 @@ def test_a_password_that_is_changed_under_a_site_restarts_nobody(
     rabbitmq.ctl("add_user", name, "first")
     rabbitmq.ctl("set_permissions", name, ".*", ".*", ".*")
     where = f"amqp://{name}@127.0.0.1:{rabbitmq.tcp_port}/%2F"
-    url = completed(where, None, None, None, file)
+    url = add_url_parameters(where, None, None, None, file)
     leader = ports.leader(RabbitMQBroker(rabbitmq.url, federation))
     leader.consume(1)
     with closing(RabbitMQBroker(url, federation).worker(name, 0)) as site:

@@ -13,8 +13,8 @@ from fluffle.broker import AccessRefused, BrokerUnreachable
 from fluffle.broker.admin.federation_state import inspect_federation
 from fluffle.broker.admin.private_server import Node, free_tcp_ports
 from fluffle.broker.admin.probe import probe
-from fluffle.broker.rabbitmq.amqp.base_port import Settings
-from fluffle.broker.rabbitmq.amqp.broker_url import alternatives, completed
+from fluffle.broker.rabbitmq.amqp.base_port import ConnectionSettings
+from fluffle.broker.rabbitmq.amqp.broker_url import add_url_parameters, split_cluster_url
 from fluffle.broker.rabbitmq.amqp.connection import Link
 from fluffle.broker.rabbitmq.amqp.credentials import Refusals
 from fluffle.broker.rabbitmq.broker import RabbitMQBroker
@@ -35,7 +35,7 @@ PATIENCE_S = 20.0
     ],
 )
 def test_each_host_has_a_url(url: str, hosts: list[str]) -> None:
-    found = alternatives(url)
+    found = split_cluster_url(url)
     assert [one.partition("?")[0].partition("://")[2] for one in found] == [
         host.removeprefix("amqp://") for host in hosts
     ]
@@ -44,7 +44,9 @@ def test_each_host_has_a_url(url: str, hosts: list[str]) -> None:
 
 def test_files_with_secrets_are_for_every_host(tmp_path: Path) -> None:
     (tmp_path / "pw").write_text("secret")
-    found = alternatives(completed("amqp://u@one,two/v", None, None, None, tmp_path / "pw"))
+    found = split_cluster_url(
+        add_url_parameters("amqp://u@one,two/v", None, None, None, tmp_path / "pw")
+    )
     assert [urlsplit(one).hostname for one in found] == ["one", "two"]
     assert all(one.endswith("pw") for one in found)
 
@@ -53,7 +55,7 @@ def test_files_with_secrets_are_for_every_host(tmp_path: Path) -> None:
 def test_connections_that_end_at_once_are_made_ever_more_rarely(rabbitmq: Node) -> None:
     # Given something that ends every connection as soon as it is there
     changed, opened = threading.Condition(), []
-    hosts = Settings(rabbitmq.url, Topology(), None, 1.0, 20).credentials("link")
+    hosts = ConnectionSettings(rabbitmq.url, Topology(), None, 1.0, 20).credentials("link")
     link = Link(hosts, "link", lambda error: None, changed, Refusals())
 
     def end() -> None:
@@ -70,7 +72,9 @@ def test_connections_that_end_at_once_are_made_ever_more_rarely(rabbitmq: Node) 
 
 def test_whom_a_host_refuses_tries_the_next() -> None:
     # Given a link that was connected, and a host whose certificate has expired since
-    hosts = Settings("amqp://u:p@one,two/v", Topology(), None, 1.0, 20).credentials("link")
+    hosts = ConnectionSettings("amqp://u:p@one,two/v", Topology(), None, 1.0, 20).credentials(
+        "link"
+    )
     link = Link(hosts, "link", lambda error: None, threading.Condition(), Refusals())
     link._settled.set()
     link._refuse(AccessRefused("the certificate of RabbitMQ at one has expired"))

@@ -19,10 +19,10 @@ from urllib.parse import quote
 
 import pytest
 
-from fluffle.broker.admin.permissions import of_resident
+from fluffle.broker.admin.permissions import site_rights
 from fluffle.broker.admin.session import open_session
 from fluffle.broker.errors import AccessRefused, BrokerUnreachable
-from fluffle.broker.rabbitmq.amqp.broker_url import completed
+from fluffle.broker.rabbitmq.amqp.broker_url import add_url_parameters
 from fluffle.broker.rabbitmq.amqp.http_proxy import Proxy
 from fluffle.broker.rabbitmq.broker import RabbitMQBroker
 from fluffle.broker.topology import Topology
@@ -47,7 +47,7 @@ def certificates(tmp_path_factory: pytest.TempPathFactory) -> Certificates:
 def node(certificates: Certificates) -> Iterator[SecureNode]:
     with SecureNode(certificates, mutual=False) as node:
         node.add_user(SITE, PASSWORD, ".*", ".*", ".*")
-        node.add_user("lab", PASSWORD, *astuple(of_resident(Topology(), "lab")))
+        node.add_user("lab", PASSWORD, *astuple(site_rights(Topology(), "lab")))
         yield node
 
 
@@ -71,7 +71,9 @@ def url(node: SecureNode, certificates: Certificates, proxy: ConnectProxy, tmp_p
     """As the options make it."""
     (tmp_path / "word").write_text(f"{WORD}\n")
     through = f"http://lab@127.0.0.1:{proxy.port}"
-    return completed(url_of(node, certificates), proxy=through, proxy_password=tmp_path / "word")
+    return add_url_parameters(
+        url_of(node, certificates), proxy=through, proxy_password=tmp_path / "word"
+    )
 
 
 @pytest.mark.slow
@@ -126,12 +128,12 @@ def test_who_is_not_let_through_is_told_why_in_a_line(
 ) -> None:
     # A proxy that wants to know who we are, and does not know us
     bare = url_of(node, certificates)
-    anonymous = says_why(completed(bare, proxy=proxy.url))
+    anonymous = says_why(add_url_parameters(bare, proxy=proxy.url))
     assert "answered 407" in anonymous
     assert "it needs a user and a password" in anonymous
     (tmp_path / "other").write_text("other")
     through = f"http://lab@127.0.0.1:{proxy.port}"
-    stranger = completed(bare, proxy=through, proxy_password=tmp_path / "other")
+    stranger = add_url_parameters(bare, proxy=through, proxy_password=tmp_path / "other")
     assert "check the user 'lab' and the password" in says_why(stranger)
     # A port that it lets nobody to
     elsewhere = url.replace(f":{node.tls_port}", ":5671")
@@ -144,7 +146,7 @@ def test_who_is_not_let_through_is_told_why_in_a_line(
     # What is no proxy, and a proxy that is not there
     proxy.answer = b"220 smtp.example.org\r\n"
     assert "is not an HTTP proxy" in says_why(url)
-    nobody = completed(bare, proxy="http://127.0.0.1:9")
+    nobody = add_url_parameters(bare, proxy="http://127.0.0.1:9")
     assert "cannot connect to the proxy at 127.0.0.1:9: Connection refused" in says_why(nobody, 2)
 
 
@@ -293,13 +295,13 @@ def test_what_is_no_proxy_is_refused(url: str, why: str) -> None:
     with pytest.raises(UserError, match=why):
         Proxy.of(url)
     with pytest.raises(UserError, match=why):
-        completed("amqp://a:b@host/", proxy=url)
+        add_url_parameters("amqp://a:b@host/", proxy=url)
 
 
 def test_a_proxys_password_needs_a_proxy(tmp_path: Path) -> None:
     (tmp_path / "word").write_text("word")
     with pytest.raises(UserError, match="needs --proxy"):
-        completed("amqp://a:b@host/", proxy_password=tmp_path / "word")
+        add_url_parameters("amqp://a:b@host/", proxy_password=tmp_path / "word")
     with pytest.raises(UserError, match="write the user into the proxy's URL"):
         Proxy.of("http://proxy:3128", "word")
     assert Proxy.of("http://lab:a%2Fb@[::1]:8080") == Proxy("::1", 8080, "lab", "a/b")

@@ -11,7 +11,7 @@ import pytest
 
 from fluffle.base.sizes import MIB
 from fluffle.broker import Envelope
-from fluffle.broker.admin.permissions import of_aggregator
+from fluffle.broker.admin.permissions import aggregator_rights
 from fluffle.broker.parts import LARGE_BYTES, MAX_PART_BYTES, Parts
 from fluffle.broker.rabbitmq.broker import RabbitMQBroker
 from fluffle.schemas import ClientUpdate, RunStamp
@@ -71,7 +71,7 @@ def test_the_long_parts_of_earlier_releases_arrive(rabbit, ready_for_parts):
 def test_without_the_queues_for_parts_they_are_sent_whole(rabbit, ports, model, said):
     # Given an aggregator that may not make these queues
     name = rabbit.topology.federation
-    rights = dataclasses.astuple(of_aggregator(rabbit.topology))
+    rights = dataclasses.astuple(aggregator_rights(rabbit.topology))
     rabbit.node.ctl("add_user", name, "word")
     rabbit.node.ctl("set_permissions", name, *(re.sub(r"\|[^|]*parts", "", one) for one in rights))
     url = f"amqp://{name}:word@127.0.0.1:{rabbit.node.tcp_port}/%2F"

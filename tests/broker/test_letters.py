@@ -14,7 +14,7 @@ from fluffle.broker.admin.organiser_letters import (
     letters_to_sites,
     send_to_sites,
 )
-from fluffle.broker.admin.permissions import Rights, of_aggregator, of_resident
+from fluffle.broker.admin.permissions import Rights, aggregator_rights, site_rights
 from fluffle.broker.rabbitmq.broker import RabbitMQBroker
 from fluffle.broker.topology import Topology
 from fluffle.schemas import UserError
@@ -43,14 +43,14 @@ def test_letters_wait_for_their_readers_and_name_their_senders(
 ) -> None:
     # Given letters that were sent before any site or aggregator had connected
     names, site = Topology(federation), f"site-{federation}"
-    centre = url_of(rabbitmq, f"centre-{federation}", of_aggregator(names))
+    centre = url_of(rabbitmq, f"centre-{federation}", aggregator_rights(names))
     sent = [Note(text="first"), Note(text="second")]
     for note in sent:
         send_to_sites(centre, federation, note)
     assert letters_to_sites(centre, federation, Note) == sent
     assert letters_from_sites(centre, federation, Note) == {}
     # When a site comes, then it gets them in their order
-    url = url_of(rabbitmq, site, of_resident(names, site))
+    url = url_of(rabbitmq, site, site_rights(names, site))
     with closing(RabbitMQBroker(url, federation).worker(site, 0)) as port:
         letterbox = port.letterbox()
         got: list[Envelope] = []
@@ -81,7 +81,7 @@ def test_a_site_whose_user_may_not_read_letters_goes_on(
     rabbitmq: Node, federation: str, said: list[str]
 ) -> None:
     site = f"site-{federation}"
-    rights = of_resident(Topology(federation), site)
+    rights = site_rights(Topology(federation), site)
     url = url_of(rabbitmq, site, replace(rights, read=rights.read.replace("|to-sites", "")))
     with closing(RabbitMQBroker(url, federation).worker(site, 0)) as port:
         letterbox = port.letterbox()

@@ -18,11 +18,11 @@ from fluffle.broker.parts import OFFSET
 from fluffle.broker.rabbitmq.broker import RabbitMQBroker
 from fluffle.broker.topology import Topology
 from fluffle.schemas import Assignment, Experiment, GlobalModel, Plan, RunStamp, tensors_sha256
-from fluffle.schemas.messages import order
+from fluffle.schemas.messages import model_order
 from fluffle.schemas.tables.secure_aggregation import SecurePlan
 from fluffle.schemas.weights.rounded_model import as_received
 from fluffle.site.gate.gate import Gate
-from fluffle.site.service.service import ResidentService
+from fluffle.site.service.service import SiteService
 from fluffle.worker.services.evaluator import EvaluatorService
 from fluffle.worker.services.shutdown import Shutdown
 from fluffle.worker.services.slot import SlotContext
@@ -81,7 +81,12 @@ def far(proxy, leader, ports, rabbit, federation, until):
 def announce(leader, far, until):
     def publish(model):
         leader.publish_model(model)
-        until(lambda: (new := far.newest_model()) and order(new.headers) == order(model.headers))
+        until(
+            lambda: (
+                (new := far.newest_model())
+                and model_order(new.headers) == model_order(model.headers)
+            )
+        )
 
     return publish
 
@@ -148,7 +153,7 @@ def test_an_upload_that_may_be_forgotten_starts_again_at_once(
 @pytest.mark.slow
 def test_a_site_fetches_one_model_for_each_training(leader, far, proxy, announce, tmp_path, until):
     may_go_on = threading.Semaphore(0)
-    site = ResidentService(
+    site = SiteService(
         Gate(far),
         "far",
         models_folder=tmp_path,
@@ -208,7 +213,7 @@ def test_with_8_bits_a_site_transfers_a_quarter_and_the_evaluator_gets_the_exact
     plan = Plan.of(Experiment.model_validate(TABLES | {"transfer": {"bits": 8}}), "delta")
     model, evaluator = version(1, plan=plan), ports.worker(rabbit.broker, "evaluator")
     evaluator.want_exact_models()
-    with running(ResidentService(Gate(far), "far", models_folder=tmp_path)):
+    with running(SiteService(Gate(far), "far", models_folder=tmp_path)):
         announce(model)
         update = answer(leader)
         assert max(proxy.down, proxy.up) < 0.3 * SIZE
@@ -314,7 +319,7 @@ def test_with_default_keys_a_model_whose_parts_are_lost_is_published_again(
             return service.coordinator.version > 0
 
         # Then the site's reports do not hold up the deadline
-        with running(ResidentService(Gate(far), "far")):
+        with running(SiteService(Gate(far), "far")):
             until(lambda: far._models._fetch)
             until(has_version)
 
@@ -343,7 +348,7 @@ def test_700_mb_at_30_mbit_pass_an_outage_of_six_minutes_each_way(
         proxy.refuse(False)
 
     proxy.limit(30e6 / 8)
-    site = ResidentService(Gate(far), "far", on_turn=lambda _: site.stop())
+    site = SiteService(Gate(far), "far", on_turn=lambda _: site.stop())
     with running(site):
         announce(version(1, size))
         lead_until(lambda: proxy.down > size / 2)

@@ -8,11 +8,11 @@ import pytest
 
 from fluffle.broker import Envelope
 from fluffle.schemas import Experiment, GlobalModel, Plan, tensors_sha256, transforms
-from fluffle.schemas.messages import order
+from fluffle.schemas.messages import model_order
 from fluffle.schemas.tensors import spec
 from fluffle.schemas.weights.rounded_model import as_received
 from fluffle.site.gate.gate import Gate
-from fluffle.site.service.service import ResidentService
+from fluffle.site.service.service import SiteService
 from tests.broker.conftest import PATIENCE_S
 from tests.broker.test_links import RUN, SIZE, TABLES, announce, answer, far, leader, running  # noqa: F401
 from tests.integration.test_earlier_release import Process, checked_out
@@ -34,7 +34,7 @@ def version(number, run=RUN, **fields):
 def fetch(port, model):
     """Check that the port gets this model. Returns the bytes that it has needed."""
     before = port.bytes_down
-    *first, attempt = order(model.headers)
+    *first, attempt = model_order(model.headers)
     received = port.wait_model((*first, attempt - 1), PATIENCE_S)
     hashes = {tensors_sha256(as_received(one.model()).tensors) for one in (received, model)}
     assert len(hashes) == 1
@@ -112,11 +112,11 @@ def test_a_site_sends_its_own_change_and_keeps_the_exact_model(
 ):
     evaluator = ports.worker(rabbit.broker, "evaluator")
     evaluator.want_exact_models()
-    with running(ResidentService(Gate(far), "far", models_folder=tmp_path)):
+    with running(SiteService(Gate(far), "far", models_folder=tmp_path)):
         for model in (version(1), version(2)):
             announce(model)
             update = answer(leader)
-        until(lambda: evaluator.wait_notice(order(version(1).headers), 0))
+        until(lambda: evaluator.wait_notice(model_order(version(1).headers), 0))
         assert evaluator.wait_model(None, PATIENCE_S).sha256() == model.sha256()
         announce(version(2, attempt=1, final=True))
         until((tmp_path / "run/report.json").exists)

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from fluffle.broker import AccessRefused, Envelope
-from fluffle.broker.rabbitmq.amqp.broker_url import completed, parameters_of
+from fluffle.broker.rabbitmq.amqp.broker_url import add_url_parameters, parameters_of
 from fluffle.broker.rabbitmq.amqp.oauth_token import token_of
 from fluffle.broker.rabbitmq.broker import RabbitMQBroker
 from fluffle.broker.transport import AggregatorPort
@@ -55,7 +55,7 @@ class Place:
         ]
 
     def broker(self) -> RabbitMQBroker:
-        url = completed(self._node.url_of(SITE), password=self._file)
+        url = add_url_parameters(self._node.url_of(SITE), password=self._file)
         return RabbitMQBroker(url, self._federation)
 
     def connections(self) -> set[str]:
@@ -120,7 +120,7 @@ def test_a_token_of_another_name_than_the_url_has_is_refused_in_one_line(
     issuer.renew(file, issuer.token(None, 60, **claims))
     # When it is for somebody else, then it is said, without the token
     with pytest.raises(UserError, match=says) as refused:
-        parameters_of(completed(f"amqp://{SITE}@host/%2F", password=file))
+        parameters_of(add_url_parameters(f"amqp://{SITE}@host/%2F", password=file))
     assert file.read_text() not in str(refused.value)
 
 
@@ -130,7 +130,7 @@ def test_a_token_of_which_any_claim_has_our_name_is_for_the_broker_to_judge(
     file = tmp_path / "token"
     for claims in ({"client_id": SITE}, {"sub": "f00", "azp": SITE}):
         issuer.renew(file, issuer.token(None, 60, **claims))
-        url = completed(f"amqp://{SITE}@host/%2F", password=file)
+        url = add_url_parameters(f"amqp://{SITE}@host/%2F", password=file)
         assert parameters_of(url).credentials.username == SITE
 
 
@@ -224,7 +224,7 @@ def test_whom_the_broker_knows_by_another_claim_is_told_both_names(
     ours, theirs = ("sub", "client_id") if first else ("client_id", "sub")
     file = tmp_path / "token"
     issuer.renew(file, issuer.token(None, 60, **{ours: SITE, theirs: "f00-b4r"}))
-    url = completed(node.url_of(SITE), password=file)
+    url = add_url_parameters(node.url_of(SITE), password=file)
     # When a site comes by the other one, then its first message says both names
     with (
         closing(RabbitMQBroker(url, federation).worker(SITE, 0)) as site,

@@ -17,7 +17,7 @@ from fluffle.broker import Delivery, Envelope
 from fluffle.broker.parts import PLACE, InMemory, Parts, ReceivedParts
 from fluffle.broker.rabbitmq.aggregator_port import RabbitMQAggregatorPort
 from fluffle.broker.rabbitmq.amqp.publisher import Publisher
-from fluffle.broker.rabbitmq.transfers.update_receiver import Part, UpdatesInParts
+from fluffle.broker.rabbitmq.transfers.update_receiver import UpdatePart, UpdateReceiver
 from fluffle.broker.topology import Topology
 
 
@@ -26,7 +26,7 @@ def link():
 
 
 def test_parts_that_are_on_the_disk_are_not_in_memory(tmp_path):
-    updates, whole = UpdatesInParts(link(), Topology(), tmp_path), Envelope(bytes(16 * MIB))
+    updates, whole = UpdateReceiver(link(), Topology(), tmp_path), Envelope(bytes(16 * MIB))
     tracemalloc.start()
     try:
         for tag, piece in enumerate(Parts.anew(whole.size).cut(whole)):
@@ -40,7 +40,7 @@ def test_parts_that_are_on_the_disk_are_not_in_memory(tmp_path):
 
 def test_who_begins_many_updates_ends_neither_others_nor_us(tmp_path):
     # Given an aggregator that has files left to open, and an update that has begun to come
-    updates, whole = UpdatesInParts(link(), Topology(), tmp_path), Envelope(bytes(2), user_id="a")
+    updates, whole = UpdateReceiver(link(), Topology(), tmp_path), Envelope(bytes(2), user_id="a")
 
     def begin(user):
         part = next(Parts.anew(whole.size, 1).cut(whole))
@@ -65,7 +65,7 @@ def test_who_waits_for_an_update_is_not_kept_by_parts_that_go_on_coming():
     port = object.__new__(RabbitMQAggregatorPort)
     port._changed = threading.Condition()
     port._in_parts = SimpleNamespace(tidy=lambda: None, keep=kept.append)
-    port._next = repeat(Part(Delivery(Envelope(b"part"), 0, 1)), 1000).__next__
+    port._next = repeat(UpdatePart(Delivery(Envelope(b"part"), 0, 1)), 1000).__next__
     assert port.receive(0.0) is None
     assert len(kept) == 1
 

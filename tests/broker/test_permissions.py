@@ -17,13 +17,13 @@ from pika.exceptions import ChannelClosedByBroker, ConnectionClosedByBroker
 from typer.testing import CliRunner
 
 from fluffle.broker.admin.definitions import SITE_LIMITS
-from fluffle.broker.admin.federation_state import last_glimpse
-from fluffle.broker.admin.permissions import WATCHED, of_aggregator
+from fluffle.broker.admin.federation_state import read_last_status
+from fluffle.broker.admin.permissions import WATCHED, aggregator_rights
 from fluffle.broker.rabbitmq.broker import RabbitMQBroker
 from fluffle.broker.topology import EVENTS, UPDATES, Topology
 from fluffle.broker.transport import AggregatorPort, Envelope
 from fluffle.commands.app import app
-from fluffle.monitor.live.broker_reader import Onlooker
+from fluffle.monitor.live.broker_reader import BrokerReader
 from fluffle.schemas.wire.run_status import RunStatus
 from tests.broker.conftest import PATIENCE_S
 from tests.node import Node
@@ -119,7 +119,7 @@ def model(version: int, body: bytes = b"model") -> Envelope:
     return Envelope(body, "global-model", "m", order)
 
 
-def glimpse_of(leader: AggregatorPort, version: int) -> RunStatus:
+def snapshot_of(leader: AggregatorPort, version: int) -> RunStatus:
     """What this leader shows of a run at this version."""
     shown = RunStatus(
         **{"run_id": "run", "epoch": 1, "at": time.time(), "name": "n", "task": "t"},
@@ -228,10 +228,10 @@ def test_an_onlooker_may_not(federation: Federation, what: str) -> None:
 @pytest.mark.slow
 def test_an_onlooker_follows_a_run_and_sends_nothing(federation: Federation) -> None:
     # Given a leader that shows how its run stands
-    shown = [glimpse_of(federation.leader, version) for version in range(3)]
+    shown = [snapshot_of(federation.leader, version) for version in range(3)]
     # When somebody looks who has come later, and somebody after him
     for _ in range(2):
-        onlooker = Onlooker(federation.url("onlooker"))
+        onlooker = BrokerReader(federation.url("onlooker"))
         onlooker.start()
         while (seen := onlooker.look())["version"] < 2 or len(seen["depths"]) < len(WATCHED):
             assert seen["broker"]["state"] != "refused", seen
@@ -242,7 +242,7 @@ def test_an_onlooker_follows_a_run_and_sends_nothing(federation: Federation) -> 
         assert set(seen["depths"]) == {*WATCHED}
         onlooker.end()
     # And so does an aggregator's user, for fluffle status
-    newest = last_glimpse(federation.url("aggregator"))
+    newest = read_last_status(federation.url("aggregator"))
     assert newest is not None
     assert newest.run_id == shown[-1].run_id
     # And he publishes nowhere, and nobody else reads the board or writes on it
@@ -270,7 +270,7 @@ def test_an_onlooker_is_told_why_he_sees_nothing(federation: Federation) -> None
         "there": federation.url("onlooker"),
     }
     for state, url in urls.items():
-        onlooker = Onlooker(url, "another")
+        onlooker = BrokerReader(url, "another")
         onlooker.start()
         while (seen := onlooker.look())["broker"]["state"] == "connecting":
             time.sleep(0.05)
@@ -287,7 +287,7 @@ def test_an_aggregator_without_the_right_to_a_board_leads_all_the_same(
 ) -> None:
     # Given the rights of a federation that was set up by an older release
     node, old = federation.node, Topology("old")
-    rights = of_aggregator(old)
+    rights = aggregator_rights(old)
     node.ctl("add_user", "older", "word")
     least = [text.replace("|status", "") for text in (rights.configure, rights.write, rights.read)]
     node.ctl("set_permissions", "older", *least)
@@ -295,12 +295,12 @@ def test_an_aggregator_without_the_right_to_a_board_leads_all_the_same(
     # When it leads, and shows how its run stands
     with closing(leader):
         assert leader.lead(PATIENCE_S)
-        glimpse_of(leader, 1)
+        snapshot_of(leader, 1)
         leader.publish_model(model(1))
         while not any("has no right to create the stream old.status" in line for line in said):
             time.sleep(0.05)
         # Then nothing is lost but that
-        glimpse_of(leader, 2)
+        snapshot_of(leader, 2)
         leader.publish_model(model(2))
         assert "old.status" not in federation.queues()
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from fluffle.base.sizes import MIB
-from fluffle.broker.admin.permissions import of_aggregator, of_resident
+from fluffle.broker.admin.permissions import aggregator_rights, site_rights
 from fluffle.broker.admin.probe import probe
 from fluffle.broker.errors import AccessRefused, BrokerUnreachable
 from fluffle.broker.rabbitmq.broker import RabbitMQBroker
@@ -48,7 +48,7 @@ def test_an_aggregators_user_may_lead_on_a_fresh_broker_and_a_sites_may_not(
 ) -> None:
     # Given the users that the commands make, and nobody who has led yet
     names = Topology(federation)
-    roles = {"a": of_aggregator(names), "s": of_resident(names, f"{federation}-s")}
+    roles = {"a": aggregator_rights(names), "s": site_rights(names, f"{federation}-s")}
     for role, their in roles.items():
         rights = their.configure, their.write, their.read
         found = probe(as_user(rabbitmq, f"{federation}-{role}", *rights), federation)

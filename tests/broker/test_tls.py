@@ -21,7 +21,7 @@ from cryptography.hazmat.primitives.serialization import (
 
 from fluffle.broker.admin.private_server import Node
 from fluffle.broker.errors import AccessRefused, BrokerUnreachable
-from fluffle.broker.rabbitmq.amqp.broker_url import completed, parameters_of, secrets_of
+from fluffle.broker.rabbitmq.amqp.broker_url import add_url_parameters, parameters_of, secrets_of
 from fluffle.broker.rabbitmq.broker import RabbitMQBroker
 from fluffle.broker.transport import Envelope
 from fluffle.doctor.rabbitmq import find_broker
@@ -248,7 +248,7 @@ def test_what_is_kept_in_files_completes_a_url(tmp_path: Path) -> None:
     password.write_text(f"{PASSWORD}\n")
     ca, cert, key = (tmp_path / name for name in ("ca.pem", "site.pem", "site key.pem"))
     # When a URL is completed
-    url = completed(f"amqps://{SITE}@host/v?heartbeat=5", ca, cert, key, password)
+    url = add_url_parameters(f"amqps://{SITE}@host/v?heartbeat=5", ca, cert, key, password)
     # Then it names all of them, escaped, and the secret is in none
     assert url == (
         f"amqps://{SITE}@host/v?heartbeat=5&cacertfile={quote(str(ca), safe='')}"
@@ -260,15 +260,15 @@ def test_what_is_kept_in_files_completes_a_url(tmp_path: Path) -> None:
         PASSWORD
     )
     # And a password that is there already stays
-    assert completed("amqp://a:b@host", None, None, None, password) == "amqp://a:b@host"
+    assert add_url_parameters("amqp://a:b@host", None, None, None, password) == "amqp://a:b@host"
 
 
 def test_a_password_file_that_is_not_there_or_for_nobody_is_said(tmp_path: Path) -> None:
     none = tmp_path / "none"
     with pytest.raises(UserError, match="cannot read the password from"):
-        completed("amqp://site@host", None, None, None, none)
+        add_url_parameters("amqp://site@host", None, None, None, none)
     with pytest.raises(UserError, match="needs a user"):
-        completed("amqp://host", None, None, None, none)
+        add_url_parameters("amqp://host", None, None, None, none)
 
 
 def test_a_node_of_our_own_needs_none_of_this(rabbitmq: Node) -> None:

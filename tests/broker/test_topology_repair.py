@@ -17,7 +17,7 @@ from fluffle.aggregator.service import AggregatorService
 from fluffle.aggregator.verify import verify
 from fluffle.broker import Envelope
 from fluffle.broker.admin.federation_state import inspect_federation
-from fluffle.broker.admin.permissions import of_aggregator
+from fluffle.broker.admin.permissions import aggregator_rights
 from fluffle.broker.rabbitmq.broker import RabbitMQBroker
 from fluffle.broker.topology import UPDATES, Queue, Topology
 from tests.aggregator.test_service import Clients, experiment
@@ -190,7 +190,7 @@ def test_a_broker_that_has_lost_everything_is_set_up_again(
 
     def prepare() -> None:
         node.ctl("add_vhost", host)
-        node.ctl("set_permissions", "-p", host, user, *astuple(of_aggregator(names)))
+        node.ctl("set_permissions", "-p", host, user, *astuple(aggregator_rights(names)))
 
     node.ctl("add_user", user, "word")
     prepare()

@@ -10,7 +10,7 @@ import time
 
 import pytest
 
-from fluffle.broker.trace_settings import traced, wanted
+from fluffle.broker.trace_settings import is_tracing_enabled, traced
 from fluffle.broker.tracing import NOTHING, OFF
 from fluffle.schemas import UserError
 from tests.collector import collecting
@@ -55,7 +55,7 @@ def test_off_it_imports_nothing_and_adds_no_header() -> None:
     ],
 )
 def test_the_standard_variables_ask_for_traces(variables: dict[str, str], on: bool) -> None:
-    assert wanted(variables) is on
+    assert is_tracing_enabled(variables) is on
 
 
 @pytest.mark.parametrize(

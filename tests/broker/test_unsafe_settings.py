@@ -16,7 +16,12 @@ import pytest
 
 from fluffle.broker.admin.definitions import policies_of
 from fluffle.broker.admin.management_api import Management
-from fluffle.broker.admin.unsafe_settings import api_of, dangers, old_cluster, old_machines
+from fluffle.broker.admin.unsafe_settings import (
+    api_of,
+    find_unsafe_settings,
+    old_cluster,
+    old_machines,
+)
 from fluffle.broker.rabbitmq.broker import RabbitMQBroker
 from fluffle.schemas import UserError
 from tests.node import Node
@@ -54,7 +59,7 @@ def seen(node: Node, *expected: str, federation: str = "fluffle") -> list[str]:
     """What is found once the API, which collects its figures, tells of all of these."""
     until = time.monotonic() + 30
     while True:
-        found = dangers(Management(api(node)), federation, "/")
+        found = find_unsafe_settings(Management(api(node)), federation, "/")
         missing = [text for text in expected if not any(text in line for line in found)]
         if not missing:
             return found
@@ -114,7 +119,7 @@ def test_a_policy_is_named_before_the_queues_that_it_will_hold_for_are_there(
     node.ctl("set_operator_policy", "short", "updates$", short, "--apply-to", "queues")
     try:
         # When somebody asks before the first run
-        found = dangers(Management(api(node)), federation, "/")
+        found = find_unsafe_settings(Management(api(node)), federation, "/")
         before = {line for line in found if line.startswith("policy")}
         with closing(RabbitMQBroker(node.url, federation).aggregator()) as port:
             assert port.lead(30)
@@ -138,7 +143,7 @@ def test_the_limits_that_we_set_ourselves_are_no_danger(more: dict[str, int]) ->
         limits = {key: value for policy in ours for key, value in policy.limits.items()}
         return {"effective_policy_definition": limits | more} if kind == "queues/%2F" else None
 
-    assert dangers(SimpleNamespace(read=read), "fluffle", "/") == []  # type: ignore[arg-type]
+    assert find_unsafe_settings(SimpleNamespace(read=read), "fluffle", "/") == []  # type: ignore[arg-type]
 
 
 @pytest.mark.slow
@@ -175,11 +180,11 @@ def test_a_consumer_timeout_below_hold_s_is_named(node: Node) -> None:
 def test_who_may_not_look_hears_so(node: Node) -> None:
     node.ctl("add_user", "nobody", "secret")
     with pytest.raises(UserError, match="refused the user 'nobody'"):
-        dangers(Management(api(node, "nobody:secret")), "fluffle", "/")
+        find_unsafe_settings(Management(api(node, "nobody:secret")), "fluffle", "/")
     nowhere = api_of("amqp://a:b%2F@127.0.0.1:9/")
     assert nowhere == "http://a:b%2F@127.0.0.1:15672"
     with pytest.raises(UserError, match="does not answer"):
-        dangers(Management("http://a:b@127.0.0.1:9"), "fluffle", "/")
+        find_unsafe_settings(Management("http://a:b@127.0.0.1:9"), "fluffle", "/")
 
 
 def test_replicas_at_an_older_machine_version_are_named() -> None:

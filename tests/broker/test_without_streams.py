@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pika.exceptions import ConnectionClosedByBroker
 
-from fluffle.broker.rabbitmq.amqp.error_messages import no_queue_type, unsupported_streams
+from fluffle.broker.rabbitmq.amqp.error_messages import queue_type_error, unsupported_streams
 
 
 def test_a_disabled_feature_flag_is_named() -> None:
@@ -13,9 +13,9 @@ def test_a_disabled_feature_flag_is_named() -> None:
         "INTERNAL_ERROR - Cannot declare a queue 'queue 'fluffle.status' in vhost '/'' of type "
         "'rabbit_stream_queue' on node 'a@localhost': the corresponding feature flag is disabled"
     )
-    error = no_queue_type(ConnectionClosedByBroker(541, reply), "here")
+    error = queue_type_error(ConnectionClosedByBroker(541, reply), "here")
     assert "enable_feature_flag stream_queue" in str(error)
-    assert no_queue_type(ConnectionClosedByBroker(541, "INTERNAL_ERROR"), "here") is None
+    assert queue_type_error(ConnectionClosedByBroker(541, "INTERNAL_ERROR"), "here") is None
 
 
 def test_amazon_mq_is_told_from_an_own_server_at_amazon() -> None:

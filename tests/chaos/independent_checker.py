@@ -1,4 +1,4 @@
-"""A sceptic: what became of a run, decided from its files and queues without a line of Fluffle's.
+"""Checks what became of a run, from its files and queues, without a line of Fluffle's.
 
     python tests/chaos/independent_checker.py RUN_FOLDER [--journal FILE …] [--broker amqp://…]
     [--cohort]

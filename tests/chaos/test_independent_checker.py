@@ -1,4 +1,4 @@
-"""The sceptic finds what is wrong, also where ``fluffle verify`` has a bug and does not."""
+"""The checker finds what is wrong, also where ``fluffle verify`` has a bug and does not."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from fluffle.aggregator.run_context import RunContext
 from fluffle.aggregator.service import AggregatorService
 from fluffle.broker.embedded import EmbeddedBroker
 from fluffle.schemas import Experiment
-from fluffle.worker.services.answer_journal import Journal
+from fluffle.worker.services.answer_journal import AnswerJournal
 from fluffle.worker.services.client_state_store import ClientStates
 from fluffle.worker.services.shutdown import Shutdown
 from fluffle.worker.services.slot import Slot, SlotContext
@@ -41,7 +41,7 @@ REJECT = (
 )
 COUNTED = "disposition = 'counted' AND turn > 0"
 
-#: What may be wrong in a ledger -> the statement that makes it so, and what the sceptic says.
+#: What may be wrong in a ledger -> the statement that makes it so, and what the checker says.
 DAMAGE = {
     "a version is missing": ("DELETE FROM versions WHERE version = 2", "not 0 to 3"),
     "an update is missing": (
@@ -81,7 +81,7 @@ def run(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A run that has ended well, with its worker's journal beside it."""
     folder = tmp_path_factory.mktemp("sceptic")
     broker, trainer = EmbeddedBroker(), UsersTrainer(None)
-    port = Journal(folder / "w.jsonl").around(broker.worker("w", 1))
+    port = AnswerJournal(folder / "w.jsonl").around(broker.worker("w", 1))
     shutdown = Shutdown(port)
     context = SlotContext(
         worker_id="w",
@@ -135,7 +135,7 @@ def test_what_is_wrong_is_found_where_verify_is_blind(
     folder = copied(run, tmp_path, statement)
     monkeypatch.setattr(verifier, "CHECKS", ())
     assert verifier.verify(LedgerReader(folder / "out")) == []
-    # Then the sceptic finds it
+    # Then the checker finds it
     assert [line for line in doubts(folder) if says in line], doubts(folder)
 
 

@@ -8,8 +8,8 @@ import pytest
 
 from fluffle.config.experiment_file import load_experiment
 from fluffle.schemas import UserError
-from fluffle.sweeps.random_search import Range, draws
-from fluffle.worker.training.message_size import check_fits
+from fluffle.sweeps.random_search import Range, sample_settings
+from fluffle.worker.training.message_size import check_message_size
 
 
 @pytest.mark.parametrize(
@@ -37,14 +37,16 @@ def test_a_value_that_python_cannot_read_is_one_line(
 
 def test_a_random_search_is_refused_before_it_draws() -> None:
     with pytest.raises(UserError, match="at most 100,000 runs"):
-        draws({"a": Range(0.0, 1.0)}, 10**9, 1)
+        sample_settings({"a": Range(0.0, 1.0)}, 10**9, 1)
 
 
 def test_more_draws_add_to_those_that_were_made() -> None:
     grid = {"a": Range(0.001, 1.0, log=True), "b": [1, 2, 3]}
-    assert draws(grid, 40, 1)[:20] == draws(grid, 20, 1)
+    assert sample_settings(grid, 40, 1)[:20] == sample_settings(grid, 20, 1)
 
 
 def test_a_weight_of_too_many_dimensions_is_named_before_any_training() -> None:
     with pytest.raises(UserError, match=r"head/kernel has 9 dimensions, but .* at most 8\."):
-        check_fits({"trainable/0": ("float32", (1,) * 9)}, lambda: {"trainable/0": "head/kernel"})
+        check_message_size(
+            {"trainable/0": ("float32", (1,) * 9)}, lambda: {"trainable/0": "head/kernel"}
+        )

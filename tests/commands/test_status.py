@@ -16,7 +16,7 @@ from fluffle.commands.app import app
 from fluffle.monitor.prometheus import AggregatorMetrics, new_registry
 from fluffle.monitor.terminal_display import Display
 from fluffle.schemas import ClientFailed, ClientUpdate, Event, UserError
-from fluffle.schemas.messages import resident_update_id
+from fluffle.schemas.messages import site_update_id
 from tests.aggregator.scripted import Federation, noise
 
 RESIDENTS = {"residents": ["lab-1", "lab-2"], "identity": "none"}
@@ -27,7 +27,7 @@ def sent_by(federation: Federation, client: str, base: int) -> ClientUpdate:
     assert coordinator is not None
     return ClientUpdate(
         run=coordinator.run,
-        update_id=resident_update_id("run", client, base, 0),
+        update_id=site_update_id("run", client, base, 0),
         **{"client": client, "turn": 1, "base_version": base, "worker": client, "examples": 5},
         **{"sends": federation.sends, "tensors": noise(federation.shapes[False], base)},
     )
@@ -44,10 +44,10 @@ def federation(tmp_path: Path) -> Federation:
     )
     began.answer(1)
     update = sent_by(began, "lab-1", 0)
-    again = update.model_copy(update={"update_id": resident_update_id("run", "lab-1", 0, 1)})
+    again = update.model_copy(update={"update_id": site_update_id("run", "lab-1", 0, 1)})
     failed = ClientFailed(
         run=update.run,
-        update_id=resident_update_id("run", "lab-1", 1, 0),
+        update_id=site_update_id("run", "lab-1", 1, 0),
         **{
             "client": "lab-1",
             "turn": 1,

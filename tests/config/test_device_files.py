@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from fluffle.config.device_files import check_travels
+from fluffle.config.device_files import check_table_sizes
 from fluffle.config.experiment_file import load_experiment
 from fluffle.schemas import Experiment, Plan, UserError
 from fluffle.worker.devices import Devices
@@ -138,6 +138,6 @@ def test_a_table_that_fits_no_message_is_refused_before_anybody_waits_for_it(
 ) -> None:
     (tmp_path / "table.csv").write_text("latency_s\n" + "0.25\n" * 2000)
     with pytest.raises(UserError, match="characters in messages"):
-        check_travels(load(tmp_path, "hardware", "table.csv"))
+        check_table_sizes(load(tmp_path, "hardware", "table.csv"))
     (tmp_path / "table.csv").write_text("latency_s\n" + "0.25\n" * 1000)
-    check_travels(load(tmp_path, "hardware", "table.csv"))
+    check_table_sizes(load(tmp_path, "hardware", "table.csv"))

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from fluffle.base.logs import once_each
+from fluffle.base.logs import deduplicate_logs
 from fluffle.config.experiment_file import experiment_of, load_experiment
 from fluffle.config.python_arguments import resolve
 from fluffle.schemas import Experiment
@@ -95,7 +95,7 @@ def test_a_sweep_names_a_key_once_not_once_a_run(caplog: pytest.LogCaptureFixtur
         "aggregation.strategy": ["fedbuff", "scaffold"],
         "training.proximal_mu": [0.01, 0.1],
     }
-    with once_each(log), warnings.catch_warnings():
+    with deduplicate_logs(log), warnings.catch_warnings():
         warnings.simplefilter("ignore")
         plan = make_plan(FEDBUFF, grid, 2, {"optimizer": "sgd"}, "virtual", None)
     assert len(plan.cells) == 8

@@ -12,9 +12,9 @@ import pytest
 
 import fluffle as fl
 from fluffle.config.experiment_file import load_experiment
-from fluffle.config.lookup import experiment_file, load_source, shipped
+from fluffle.config.lookup import built_in_experiments, experiment_file, load_source
 from fluffle.config.python_arguments import resolve
-from fluffle.schemas.tables.device_tables import rows_of
+from fluffle.schemas.tables.device_tables import parse_rows
 from tests.commands.test_commands import says
 from tests.docs import ROOT
 
@@ -22,7 +22,7 @@ pytestmark = pytest.mark.slow
 
 
 def test_every_experiment_of_the_folder_that_needs_no_file_of_its_own_has_a_name() -> None:
-    found = shipped()
+    found = built_in_experiments()
     there = {path.stem for path in (ROOT / "experiments").glob("*.toml")}
     assert set(found) == there - {"sites"}
     for path in found.values():
@@ -50,7 +50,7 @@ def test_a_name_that_there_is_not_is_refused_with_the_one_that_was_meant(
     assert line.startswith(
         "There is no file mnits and no built-in experiment of this name; did you mean mn"
     )
-    assert line.endswith(", ".join(shipped()))
+    assert line.endswith(", ".join(built_in_experiments()))
 
 
 def test_a_key_as_an_option_is_met_with_what_to_write() -> None:
@@ -67,7 +67,7 @@ def test_a_command_finds_the_files_for_an_experiment_of_ours_in_the_current_fold
     monkeypatch.chdir(tmp_path)
     Path("devices.csv").write_text("latency_s,seconds_per_example\n1,0.1\n2,0.2\n")
     experiment, code = load_source(Path("mnist"), ["devices.hardware=devices.csv"], {})
-    assert len(rows_of(experiment.devices.hardware)) == 2
+    assert len(parse_rows(experiment.devices.hardware)) == 2
     assert code == Path()
 
 

@@ -87,7 +87,7 @@ NOT_RUN = {
     ("docs/rabbitmq.md", "PROJECT="): COMPOSE,
     ("docs/kubernetes.md", "make images"): COMPOSE,
     ("docs/rabbitmq.md", "fluffle broker users"): "tests/integration/test_fleet.py",
-    ("docs/reliability.md", "python"): "tests/chaos runs the sceptic",
+    ("docs/reliability.md", "python"): "tests/chaos runs the checker",
     ("docs/results.md", "fluffle report"): "names a run of another day; " + PAGES,
     ("docs/secure-aggregation.md", "fluffle worker"): "tests/integration/test_helper_key.py",
     ("docs/secure-aggregation.md", "fluffle helper"): "tests/integration/test_secure.py",

@@ -9,7 +9,7 @@ import pytest
 pytest.importorskip("flwr")
 
 import fluffle as fl
-from fluffle.flower.grid.journal import Journal
+from fluffle.flower.grid.journal import MessageJournal
 from tests.flower.apps import write_one_number
 from tests.flower.commands import flower, keys
 
@@ -77,7 +77,7 @@ def test_under_the_real_clock_a_late_node_answers_its_messages_in_order(folder: 
 
 def test_a_run_of_0_3_0_repeats_without_the_late_replies_that_it_has_dropped(folder: Path) -> None:
     flower(write_one_number(folder, STRAGGLER), *AN_HOUR, "--out", "run")
-    journal = Journal(Path("run"))
+    journal = MessageJournal(Path("run"))
     head, tensors = journal._read(1)
     del head["may_be_late"]
     journal._write(1, head, tensors)

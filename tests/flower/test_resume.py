@@ -15,8 +15,8 @@ pytest.importorskip("flwr")
 import numpy as np
 
 import fluffle as fl
-from fluffle.flower.grid.journal import JOURNAL, Entry, Journal
-from fluffle.flower.grid.transports import Answer
+from fluffle.flower.grid.journal import JOURNAL, MessageJournal, MessageRecord
+from fluffle.flower.grid.transports import ClientReply
 from fluffle.schemas import UserError
 from tests.flower.apps import write_one_number
 from tests.flower.commands import flower, keys
@@ -150,13 +150,16 @@ def test_a_damaged_journal_has_only_true_entries(
     tmp_path_factory: pytest.TempPathFactory, place: int, junk: bytes
 ) -> None:
     folder = tmp_path_factory.mktemp("journal")
-    journal = Journal(folder)
+    journal = MessageJournal(folder)
     for turn in (1, 2, 3):
-        journal.add(turn, Entry("d", Answer(turn, "w", {"message/0": np.full(9, turn, np.uint8)})))
+        journal.add(
+            turn,
+            MessageRecord("d", ClientReply(turn, "w", {"message/0": np.full(9, turn, np.uint8)})),
+        )
     journal.close()
     whole = (folder / JOURNAL).read_bytes()
     (folder / JOURNAL).write_bytes(whole[:place] + junk + whole[place + len(junk) :])
-    journal = Journal(folder)
+    journal = MessageJournal(folder)
     found = [journal.find(turn) for turn in (1, 2, 3)]
     journal.close()
     kept = [entry.answer.reply["message/0"][0] for entry in found if entry and entry.answer]

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from fluffle.base.command_lines import to_install
+from fluffle.base.command_lines import install_command
 from tests.flower.apps import write
 
 pytestmark = pytest.mark.slow
@@ -20,4 +20,4 @@ def test_the_command_names_the_extra_that_it_needs(tmp_path: Path) -> None:
     command = [sys.executable, "-c", WITHOUT_FLOWER, "flower", write(tmp_path / "app")]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True)
     assert done.returncode == 2
-    assert f"need Flower 1.24 or newer: {to_install('flower')}" in done.stderr
+    assert f"need Flower 1.24 or newer: {install_command('flower')}" in done.stderr

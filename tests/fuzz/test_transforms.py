@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 from pydantic import TypeAdapter
 
-from fluffle.aggregator.coordinator.admission import restored
+from fluffle.aggregator.coordinator.admission import restore_update
 from fluffle.schemas import ClientUpdate, RunStamp, Tensors, transforms
 from fluffle.schemas.tables.update_steps import UpdateStep
 from fluffle.schemas.tensors import Spec, spec
@@ -61,7 +61,7 @@ def test_any_numbers_are_restored_to_finite_ones_or_refused(name: str) -> None:
             tensors=tensors_of(wanted, draw),
         )
         # When the server undoes the steps
-        back, reason = restored(update, steps, MODEL)
+        back, reason = restore_update(update, steps, MODEL)
         outcomes.add(reason)
         # Then they are of the model's shapes and finite, or refused for a reason
         assert reason in (None, "wrong_shape", "not_finite")

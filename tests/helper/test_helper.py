@@ -17,15 +17,15 @@ import pytest
 from fluffle.broker import Envelope
 from fluffle.broker.embedded import EmbeddedBroker
 from fluffle.helper.ledger import HelperLedger
-from fluffle.helper.service import HelperService, check_helper_key, own_helper, working
+from fluffle.helper.service import HelperService, check_helper_key, own_helper, serve_in_thread
 from fluffle.schemas import Experiment, Masks, Message, RunStamp, UnmaskRequest, UserError, encode
 from fluffle.schemas.secure_masks import (
     Member,
     Sealed,
-    blur,
-    info,
     mask_sum,
+    mask_sum_noise,
     seal,
+    seal_context,
     set_digest,
     sign,
     signer_key,
@@ -70,7 +70,9 @@ def member(key: str, turn: int, weight: int = 1, run_id: str = "ward-1", fewest:
     update_id, client = f"{run_id}:{turn}:{turn % 10}", str(turn % 10)
     sealed = Sealed(run_id, WORDS, fewest, 4)
     seed = turn.to_bytes(32, "big")
-    return Member(update_id, client, weight, seal(seed, key, info(sealed, update_id, client)))
+    return Member(
+        update_id, client, weight, seal(seed, key, seal_context(sealed, update_id, client))
+    )
 
 
 def members(key: str, *turns: int) -> list[Member]:
@@ -101,7 +103,7 @@ def test_the_masks_of_a_set_are_summed_and_a_set_asked_again_is_answered_the_sam
     with closing(HelperLedger(tmp_path)) as ledger:
         expected = mask_sum(three, Sealed("ward-1", WORDS, 3, 4), ledger.private)
         about = set_digest("ward-1", WORDS, [one._replace(seal=b"") for one in three])
-        expected += blur(WORDS, ledger.private, about, 4)
+        expected += mask_sum_noise(WORDS, ledger.private, about, 4)
         assert set(ledger.unmasked()) == {m.update_id for m in three}
     for answer in (first, again, after):
         assert answer is not None
@@ -175,7 +177,7 @@ def test_a_helper_that_knows_its_clients_unmasks_what_they_have_signed(tmp_path:
     def signed(name: str, version: int, by: str = "") -> Member:
         """Of this site's, signed by another's key, perhaps, or by none."""
         update_id = f"ward-1:{name}:v{version}.0"
-        about = info(Sealed("ward-1", WORDS, 3, 4), update_id, name)
+        about = seal_context(Sealed("ward-1", WORDS, 3, 4), update_id, name)
         key, seed = helped.helper.public_key, os.urandom(32)
         signature = b"" if by == "-" else sign(seed, signing[by or name], key, about)
         return Member(update_id, name, 1, seal(seed + signature, key, about))
@@ -288,7 +290,7 @@ def test_a_helper_at_work_beside_a_run_answers_and_ends_with_it(tmp_path: Path) 
     port.lead(0.0)
     helper = own_helper(EXPERIMENT, broker, tmp_path)
     assert helper is not None
-    with working(helper):
+    with serve_in_thread(helper):
         port.ask_helper(Envelope.of(asked(members(helper.public_key, 1, 2, 3))))
         assert port.receive_masks(10.0) is not None
 

@@ -50,7 +50,7 @@ def test_a_project_travels_without_runs_environments_and_secrets(tmp_path: Path)
     (project / "scans").symlink_to(tmp_path / "outside")
     (project / "data" / "up").symlink_to(tmp_path)
     (project / "broken").symlink_to("nothing")
-    tree = copied_files.of_project(project, without=[project / "out", project / "secret"])
+    tree = copied_files.project_tree(project, without=[project / "out", project / "secret"])
     names = {file.name for file in tree.files}
     assert names == {"task.py", "data/数据.csv", "data/runs/1.csv", "scans/scan.npy"}
     assert copied_files.name_in(tree, project, tmp_path / "outside") == "scans"
@@ -60,13 +60,13 @@ def test_a_project_travels_without_runs_environments_and_secrets(tmp_path: Path)
 def test_a_home_folder_is_no_project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("HOME", str(tmp_path))
     with pytest.raises(UserError, match="a folder of its own"):
-        copied_files.of_project(tmp_path)
+        copied_files.project_tree(tmp_path)
 
 
 def packages(folder: Path, requirements: str) -> Packages:
     write(folder, "requirements.txt", text=requirements)
     experiment, _ = load_source(Path("seed"), [], {})
-    return packages_for(Plan.of(experiment, "delta"), folder, copied_files.of_project(folder))
+    return packages_for(Plan.of(experiment, "delta"), folder, copied_files.project_tree(folder))
 
 
 def test_a_host_with_a_gpu_gets_cuda_and_both_get_the_centres_versions(tmp_path: Path) -> None:

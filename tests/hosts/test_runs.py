@@ -22,7 +22,7 @@ from fluffle.config.lookup import load_source
 from fluffle.hosts.group import Hosts
 from fluffle.hosts.hosts_file import read_hosts
 from fluffle.hosts.job import job_for
-from fluffle.hosts.preflight import Expected
+from fluffle.hosts.preflight import HostRequirements
 from fluffle.hosts.tunnel import Tunnel
 from fluffle.schemas import Plan
 from fluffle.schemas.metadata.provenance import DataDescription
@@ -347,7 +347,7 @@ def test_workers_end_if_the_network_falls_silent_and_the_centre_gives_up_at_last
     host = rental.started("far")
     experiment, _ = load_source(project / "experiment.toml", [], {})
     plan = Plan.of(experiment, "delta", code=project)
-    expected = Expected(plan=plan, description=DataDescription())
+    expected = HostRequirements(plan=plan, description=DataDescription())
     # The workers get no signal to train, so they never connect.
     job = job_for(expected, Tunnel("amqp://worker:carrot@127.0.0.1:1"), [], project)
     hosts = Hosts(read_hosts(rental.file()), replace(job, silence_s=8), tmp_path, patience_s=0)

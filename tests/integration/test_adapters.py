@@ -81,13 +81,13 @@ def test_peft_loads_every_version_with_its_head_and_no_file_has_the_base(base, t
 def test_a_site_keeps_the_adapter(base, tmp_path):
     from fluffle.schemas import GlobalModel, Plan, RunStamp
     from fluffle.site.measurements.held_out_metrics import HeldOut
-    from fluffle.site.service.model_store import KeptModel
+    from fluffle.site.service.model_store import ModelStore
     from fluffle.worker.tasks.registry import load_task
 
     run = trained(adapted(base), tmp_path / "run", save="trained")
     plan = Plan.of(run.experiment, "delta")
     stamp = RunStamp(run_id="id", run_started=1, epoch=1)
-    kept = KeptModel(tmp_path, GlobalModel(run=stamp, version=2, plan=plan, tensors=run.weights()))
+    kept = ModelStore(tmp_path, GlobalModel(run=stamp, version=2, plan=plan, tensors=run.weights()))
     folder = kept.store(asking(plan, load_task(plan)), None, HeldOut({"loss": 1.0}, 10), None)
     assert {path.name for path in kept.folder.iterdir()} == {"adapter", "report.txt", "report.json"}
     assert torch.equal(logits(loaded(base, folder)), logits(run.model))
@@ -198,10 +198,10 @@ def test_other_frozen_weights_are_refused_before_the_folder_changes(base, tmp_pa
 
 def test_the_hash_of_an_earlier_release_includes_the_replaced_head(base):
     from fluffle.worker.engines.torch.model.peft_adapters import replaced_keys
-    from fluffle.worker.engines.torch.model.weights import Weights
+    from fluffle.worker.engines.torch.model.weights import ModuleWeights
 
     model = adapted(base)
-    earlier = Weights(model, None, torch.device("cpu")).travel.initial()
-    travel = Weights(model, None, torch.device("cpu"), replaced_keys(model)).travel
+    earlier = ModuleWeights(model, None, torch.device("cpu")).travel.initial()
+    travel = ModuleWeights(model, None, torch.device("cpu"), replaced_keys(model)).travel
     update = travel.outward(travel.inward(earlier))
     assert all(np.array_equal(update[name], earlier[name]) for name in earlier)

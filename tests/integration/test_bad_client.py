@@ -11,9 +11,9 @@ import pytest
 from rich.console import Console
 
 import fluffle as fl
-from fluffle.aggregator.ledger.view import opened
+from fluffle.aggregator.ledger.view import open_ledger
 from fluffle.aggregator.verify import replay, verify
-from fluffle.commands.status import of_folder
+from fluffle.commands.status import folder_status
 from fluffle.monitor.terminal_display import print_summary
 from tests.integration.processes import Start
 from tests.marks import nightly_case
@@ -71,7 +71,7 @@ def run(folder: Path, flaw: str, bad: str = "3", **keys: Any) -> fl.Run:
 
 def mean_of(finished: fl.Run) -> float:
     assert finished.summary["status"] == "finished", finished.summary["detail"]
-    with opened(finished.folder) as ledger:
+    with open_ledger(finished.folder) as ledger:
         assert verify(ledger) == []
     return float(finished.model["mean"][0])
 
@@ -98,7 +98,7 @@ def test_rounds_average_the_other_clients_and_the_summary_names_the_bad_one(
     (line,) = [line for line in screen.getvalue().splitlines() if "never counted" in line]
     assert f"client {bad} (4 ×, never counted): " in line
     assert f"failed clients {bad}" in repr(finished)
-    assert of_folder(finished.folder)["failed_clients"] == [failed]
+    assert folder_status(finished.folder)["failed_clients"] == [failed]
 
 
 def test_rounds_over_rabbitmq_go_on_too(tmp_path: Path, rabbitmq: Any) -> None:
@@ -133,7 +133,7 @@ def test_a_resumed_run_gives_the_bytes_of_an_uninterrupted_one(tmp_path: Path) -
     run(tmp_path, "raises", versions=2, **keys)
     resumed = run(tmp_path, "raises", **keys)
     assert mean_of(resumed) == mean_of(whole)
-    with opened(resumed.folder) as ledger:
+    with open_ledger(resumed.folder) as ledger:
         assert replay(ledger).problem is None
 
 
@@ -148,7 +148,7 @@ def test_a_robust_strategy_goes_on_and_still_withstands_attackers(
     finished = run(tmp_path, "raises", tables=tables, **keys)
     assert 0.05 < mean_of(finished) < 0.3
     assert finished.summary["updates_counted"] == 80
-    with opened(finished.folder) as ledger:
+    with open_ledger(finished.folder) as ledger:
         assert replay(ledger).problem is None
 
 

@@ -15,9 +15,9 @@ from fluffle.aggregator.run_context import RunContext
 from fluffle.aggregator.service import AggregatorService
 from fluffle.broker.embedded import EmbeddedBroker
 from fluffle.plugins.registry import FOLDER
-from fluffle.plugins.user_code import give
+from fluffle.plugins.user_code import register_local_class
 from fluffle.results.export import export
-from fluffle.runner.initial_weights import fitted, initial_weights
+from fluffle.runner.initial_weights import conform_to_model, initial_weights
 from fluffle.schemas import Experiment, UserError
 from fluffle.simulation.restart import start_over
 from fluffle.worker.tasks import registry as tasks
@@ -77,7 +77,7 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     (tmp_path / "flowers.py").write_text(TASK)
     (tmp_path / "flowers.toml").write_text(FILE)
     monkeypatch.setenv(FOLDER, str(tmp_path))
-    tasks.use(None, None)
+    tasks.set_local_task(None, None)
     return tmp_path
 
 
@@ -113,9 +113,9 @@ def saved(path: Path, outputs: int, inputs: int = 4, dtype: str = "float32") -> 
 def seeded(of: Experiment) -> dict[str, Any]:
     """The task's own weights of version 0."""
     from fluffle.schemas import Plan
-    from fluffle.worker.engines.tensorflow.trainer import Trainer
+    from fluffle.worker.engines.tensorflow.trainer import TensorFlowTrainer
 
-    return Trainer(Plan.of(of, "delta")).initial()
+    return TensorFlowTrainer(Plan.of(of, "delta")).initial()
 
 
 @pytest.mark.nightly
@@ -139,7 +139,7 @@ def test_a_run_begins_with_a_keras_models_weights_to_the_bit(start: Start, folde
     verified(start, out)
     # And its arrays begin another, where they are as exact
     again = initial_weights(out / "version-0.npz", experiment())
-    for name, array in fitted(again, experiment()).items():
+    for name, array in conform_to_model(again, experiment()).items():
         np.testing.assert_array_equal(array, theirs[name])
 
 
@@ -149,7 +149,7 @@ def test_a_head_that_differs_keeps_the_tasks_weights_and_is_said_by_layer(
     # Given a model for ten classes, where the task has three
     theirs = saved(folder / "ten.keras", outputs=10)
     # When version 0 is made of it, in the process that has defined the task
-    defined = give(runpy.run_path(str(folder / "flowers.py"))["Flowers"])
+    defined = register_local_class(runpy.run_path(str(folder / "flowers.py"))["Flowers"])
     here = experiment(task={"name": defined, "clients": 3})
     with caplog.at_level(logging.WARNING):
         found = initial_weights(folder / "ten.keras", here)

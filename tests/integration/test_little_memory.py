@@ -5,7 +5,7 @@ import threading
 import numpy as np
 
 from fluffle.aggregator.message_intake import Intake
-from fluffle.aggregator.sender_permissions import Senders
+from fluffle.aggregator.sender_permissions import SenderPermissions
 from fluffle.broker import Envelope
 from fluffle.broker.embedded import EmbeddedBroker
 from fluffle.schemas import Experiment, GlobalModel, Plan, RunStamp
@@ -29,7 +29,7 @@ def model_of(size, final=False):
 def test_the_aggregator_warns_once(said):
     for size in (10**3, 10**15):
         port = EmbeddedBroker().aggregator()
-        intake = Intake(port, Senders(EXPERIMENT, (), port.is_site), resumes=True)
+        intake = Intake(port, SenderPermissions(EXPERIMENT, (), port.is_site), resumes=True)
         intake.fit(model_of(size))
         intake.fit(model_of(size))
     (line,) = said

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from fluffle.broker.admin.permissions import of_resident
+from fluffle.broker.admin.permissions import site_rights
 from fluffle.broker.topology import Topology
 from tests.integration.processes import version, wait_until
 from tests.integration.test_studies import Federation, refusals, status, wards
@@ -48,7 +48,7 @@ def test_a_backup_continues_with_the_approvals_and_says_what_is_lost(wards: Fede
     wards.node.clear()
     for name in sites:
         wards.node.ctl("add_user", name, "word")
-        wards.node.ctl("set_permissions", name, *astuple(of_resident(Topology(wards.name), name)))
+        wards.node.ctl("set_permissions", name, *astuple(site_rights(Topology(wards.name), name)))
     lead = wards.lead("new", "backup", *longer)
     # Then
     assert lead.wait() == 0, lead.output

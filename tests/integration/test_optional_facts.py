@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 import fluffle as fl
-from fluffle.aggregator.ledger.view import opened
+from fluffle.aggregator.ledger.view import open_ledger
 from fluffle.broker import Envelope
 from fluffle.schemas import ClientUpdate, RunStamp, encode
 
@@ -65,7 +65,7 @@ def check_stragglers(folder: Path, **how: Any) -> None:
     epochs = run.updates["straggler_epochs"].dropna()
     assert len(epochs) == 4
     assert set(epochs) <= {1, 2}
-    with opened(folder) as ledger:
+    with open_ledger(folder) as ledger:
         assert len(ledger.optional_facts()) == 4
 
 

@@ -70,7 +70,7 @@ def test_whoever_is_killed_between_two_parts_nothing_is_lost_or_counted_twice(
         assert aggregator.wait() == 0, aggregator.output
         for worker in workers:
             assert worker.wait() == 0, worker.output
-        # Then the ledger holds, every version can be made again, and a sceptic finds no fault
+        # Then the ledger holds, every version can be made again, and a checker finds no fault
         verified(start, out, "--replay", *where)
         assert (
             independent_checker.doubts(

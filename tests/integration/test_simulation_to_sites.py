@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 import fluffle as fl
-from fluffle.aggregator.ledger.view import opened
+from fluffle.aggregator.ledger.view import open_ledger
 from fluffle.aggregator.run_context import RunContext
 from fluffle.aggregator.service import AggregatorService
 from fluffle.aggregator.strategies.base import model_of
@@ -64,7 +64,7 @@ def tables_of(name: str, task: str) -> dict[str, Any]:
 
 
 def weights_of(run: Path, version: int) -> Tensors:
-    with opened(run) as ledger:
+    with open_ledger(run) as ledger:
         return model_of(ledger.store.read(ledger.file_of(version)))
 
 

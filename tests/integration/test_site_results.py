@@ -9,7 +9,7 @@ from urllib.parse import urlsplit
 import numpy as np
 import pytest
 
-from fluffle.aggregator.ledger.view import opened
+from fluffle.aggregator.ledger.view import open_ledger
 from fluffle.results.export import read_weights
 from fluffle.site import audit_log
 from tests.integration.processes import Start, verified, wait_until
@@ -114,7 +114,7 @@ def test_the_wrong_unit_shows_before_and_during_a_run_and_each_site_keeps_the_mo
     assert (shown["quiet"]["metrics"], sent(tmp_path / "quiet", "evaluation")) == ({}, [])
     assert told[0][-1] == {"metrics": {"accuracy": accuracies[0]}, "examples": 100}
     # And each site has the last version, also one that comes back after the end
-    with opened(out) as ledger:
+    with open_ledger(out) as ledger:
         last = read_weights(ledger, "last").tensors
     kept = [tmp_path / name / "models" / run["run_id"] for name in SITES]
     report = json.loads((kept[0] / "report.json").read_text())

@@ -20,8 +20,8 @@ import numpy as np
 import pika
 import pytest
 
-from fluffle.aggregator.ledger.weights_store import Store
-from fluffle.broker.admin.permissions import of_resident
+from fluffle.aggregator.ledger.weights_store import WeightsStore
+from fluffle.broker.admin.permissions import site_rights
 from fluffle.broker.rabbitmq.amqp import message_properties
 from fluffle.broker.topology import EVENTS, UPDATES, Topology
 from fluffle.schemas import ClientFailed, ClientUpdate, Event, decode
@@ -50,7 +50,7 @@ class Federation:
     def add_user(self, client: str, rights: tuple[str, str, str] | None = None) -> None:
         # A name of the test's own, as RabbitMQ's users belong to all federations.
         self._passwords[client] = secrets.token_hex(8)
-        with_rights = rights or astuple(of_resident(self.topology, client))
+        with_rights = rights or astuple(site_rights(self.topology, client))
         self.node.ctl("add_user", client, self._passwords[client])
         self.node.ctl("set_permissions", "-p", "/", client, *with_rights)
 
@@ -309,7 +309,7 @@ def weights(folder: Path) -> Path:
         f"model/trainable/{i}": rng.normal(scale=0.1, size=shape).astype(np.float32)
         for i, shape in enumerate(shapes)
     }
-    store = Store(folder)
+    store = WeightsStore(folder)
     return store.folder / store.write("model", 0, 1, arrays)
 
 

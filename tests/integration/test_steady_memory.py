@@ -99,7 +99,7 @@ def test_the_aggregators_memory_does_not_grow_with_the_updates(tmp_path: Path) -
 
 def test_a_workers_memory_does_not_grow_with_the_clients(tmp_path: Path) -> None:
     (tmp_path / "tiny.py").write_text(TASK)
-    registry.use(f"{tmp_path}/tiny.py:Tiny", None)
+    registry.set_local_task(f"{tmp_path}/tiny.py:Tiny", None)
     experiment = Experiment.model_validate({"task": {"name": "tiny.py:Tiny", "clients": 10**6}})
     broker = EmbeddedBroker()
     leader = broker.aggregator()

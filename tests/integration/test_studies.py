@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from fluffle.broker.admin.permissions import of_resident
+from fluffle.broker.admin.permissions import site_rights
 from fluffle.broker.topology import Topology
 from fluffle.site import audit_log
 from tests.integration.processes import Start, Started, verified, version, wait_until
@@ -75,7 +75,7 @@ class Federation:
         folder = Path(name).absolute()
         (folder / "data").mkdir(parents=True)
         self.node.ctl("add_user", name, "word")
-        rights = of_resident(Topology(self.name), name)
+        rights = site_rights(Topology(self.name), name)
         self.node.ctl("set_permissions", "-p", "/", name, *astuple(rights))
         url = f"amqp://{name}:word@{self.node.url.rpartition('@')[2]}"
         keys = {"name": name, "broker": url, "federation": self.name, "task": task}

@@ -22,12 +22,12 @@ import pandas as pd
 import pytest
 
 import fluffle as fl
-from fluffle.aggregator.ledger.view import opened
+from fluffle.aggregator.ledger.view import open_ledger
 from fluffle.aggregator.strategies.methods.balanced.cache_entries import entry_of, last_deltas
 from fluffle.broker.admin.private_server import free_tcp_ports
 from fluffle.site import audit_log
-from fluffle.site.studies.store import Studies
-from fluffle.site.studies.withheld_errors import Failures
+from fluffle.site.studies.store import StudyStore
+from fluffle.site.studies.withheld_errors import WithheldErrors
 from tests.broker.tls import Certificates
 from tests.browser import chromium
 from tests.docs import ROOT, blocks, example
@@ -195,7 +195,7 @@ def logged(site: str, what: str) -> list[dict[str, Any]]:
 
 def examples_of(site: str, run: str) -> set[int]:
     """How many examples the aggregator has counted in the updates of a site."""
-    with opened(Path("runs", run)) as ledger:
+    with open_ledger(Path("runs", run)) as ledger:
         return {n for (n,) in ledger.query("SELECT examples FROM updates WHERE client = ?", site)}
 
 
@@ -320,7 +320,7 @@ def a_second_study_with_a_late_site(reader: Reader) -> None:
 
 def a_site_withdraws(reader: Reader) -> None:
     def remembered() -> set[str]:
-        with opened(Path("runs/diabetes")) as ledger:
+        with open_ledger(Path("runs/diabetes")) as ledger:
             deltas = last_deltas(ledger.load().state)
         return {site for site in HOSPITALS if (one := deltas.get(entry_of(site))) and one.tensors}
 
@@ -344,7 +344,7 @@ def a_site_withdraws(reader: Reader) -> None:
 def a_retraction_and_a_released_error_arrive(reader: Reader) -> None:
     says("study", "retract", reader.study, "--broker", os.environ["BROKER"])
     wait_until(lambda: logged("north", "retraction"))
-    failures = Failures(Studies(Path("north")))
+    failures = WithheldErrors(StudyStore(Path("north")))
     failures.keep(reader.study, "run", "training", ValueError("odd data"))
     says("site", "errors", "north", reader.study, "--release", failures.of(reader.study)[0].id)
     wait_until(lambda: "odd data" in reader.types("study status"))

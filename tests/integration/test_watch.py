@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from fluffle.broker.admin.permissions import of_onlooker
+from fluffle.broker.admin.permissions import monitor_rights
 from fluffle.broker.rabbitmq.broker import RabbitMQBroker
 from fluffle.broker.topology import Topology
 from fluffle.schemas.wire.run_status import OpenTurn, Participant, RunStatus
@@ -237,7 +237,7 @@ def test_a_federation_is_watched_from_its_broker_alone_and_through_its_loss(
     with Node(tmp_path / "node") as node:
         # Given a run, and somebody who may only look
         node.ctl("add_user", "onlooker", password)
-        mine = of_onlooker(names)
+        mine = monitor_rights(names)
         node.ctl("set_permissions", "onlooker", mine.configure, mine.write, mine.read)
         (tmp_path / "password").write_text(password)
         where = ("--broker", f"amqp://onlooker@127.0.0.1:{node.tcp_port}/%2F")
@@ -307,7 +307,7 @@ def test_what_an_aggregator_shows_is_text(
 
 
 def hostile() -> RunStatus:
-    """Markup wherever a glimpse has a text."""
+    """Markup wherever a snapshot has a text."""
     return RunStatus(
         **{"run_id": MARKUP, "epoch": 1, "at": time.time(), "name": MARKUP, "task": MARKUP},
         **{"strategy": MARKUP, "mode": MARKUP, "clients": 1, "phase": MARKUP, "broker": MARKUP},

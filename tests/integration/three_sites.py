@@ -7,7 +7,7 @@ from pathlib import Path
 
 import numpy as np
 
-from fluffle.aggregator.ledger.view import opened
+from fluffle.aggregator.ledger.view import open_ledger
 from fluffle.schemas import group
 from fluffle.worker.services.client_state_store import ClientStates
 from tests.integration.processes import Start, Started
@@ -77,7 +77,7 @@ def start_site(start: Start, folder: Path, site: str, task: str, *where: object)
 
 def check_mean_of_variates(run: Path, states: Path, sites: Iterable[str] = SITES) -> None:
     """SCAFFOLD's c must be the mean of the c_i from which the sites would continue."""
-    with opened(run) as ledger:
+    with open_ledger(run) as ledger:
         (server,) = group("server/control", ledger.load().state or {})
         names = ledger.client_states()
         kept = [ClientStates(states).load(ledger.meta["run_id"], s, names[s]) for s in sites]

@@ -14,7 +14,12 @@ import pytest
 
 import fluffle as fl
 from fluffle.schemas import Experiment
-from fluffle.schemas.submodel import cut, fits, packed, unpacked
+from fluffle.schemas.submodel import (
+    decode_submodel,
+    encode_submodel,
+    extract_submodel,
+    is_valid_submodel,
+)
 from tests.simulation.stopping import Crash, experiment, record, start
 
 CODE = '''
@@ -187,9 +192,9 @@ def test_ranks_are_refused_before_the_run(tables: dict[str, Any], said: str) -> 
     ],
 )
 def test_each_axis_chooses_its_positions(index: Any, rows: Any, columns: Any) -> None:
-    text = packed({"trainable/s": (), "trainable/w": index}, MODEL, "")
-    assert fits(text, MODEL)
-    arrays = cut(MODEL, unpacked(text))
+    text = encode_submodel({"trainable/s": (), "trainable/w": index}, MODEL, "")
+    assert is_valid_submodel(text, MODEL)
+    arrays = extract_submodel(MODEL, decode_submodel(text))
     np.testing.assert_array_equal(arrays["trainable/w"], MODEL["trainable/w"][rows][:, columns])
     assert isinstance(arrays["trainable/s"], np.ndarray)
 
@@ -210,17 +215,17 @@ def test_each_axis_chooses_its_positions(index: Any, rows: Any, columns: Any) ->
 )
 def test_a_wrong_submodel_is_named(given: Any, said: str) -> None:
     with pytest.raises(fl.UserError, match=said):
-        packed(given, MODEL, "")
+        encode_submodel(given, MODEL, "")
 
 
 def test_too_many_scattered_positions_are_refused() -> None:
     positions = np.random.default_rng(0).permutation(20_000)
     with pytest.raises(fl.UserError, match="too scattered"):
-        packed({"trainable/w": positions}, {"trainable/w": np.zeros(20_000)}, "")
+        encode_submodel({"trainable/w": positions}, {"trainable/w": np.zeros(20_000)}, "")
 
 
 @pytest.mark.parametrize("rows", [[[0, 5]], [[0, 2], [1, 3]], [[2, 1]], [[-1, 1]], "all"])
 def test_a_received_submodel_must_be_within_the_model(rows: Any) -> None:
     data = json.dumps({"trainable/w": [rows, [[0, 6]]]}).encode()
-    assert not fits(base64.b64encode(zlib.compress(data)).decode(), MODEL)
-    assert not fits("no submodel", MODEL)
+    assert not is_valid_submodel(base64.b64encode(zlib.compress(data)).decode(), MODEL)
+    assert not is_valid_submodel("no submodel", MODEL)

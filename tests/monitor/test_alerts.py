@@ -22,11 +22,11 @@ from fluffle.aggregator.run_context import RunContext
 from fluffle.aggregator.service import AggregatorService
 from fluffle.broker import Envelope
 from fluffle.broker.embedded import EmbeddedBroker
-from fluffle.monitor.prometheus import AggregatorMetrics, new_registry, tell_service
+from fluffle.monitor.prometheus import AggregatorMetrics, new_registry, register_service_info
 from fluffle.monitor.stall_diagnosis import why_it_waits
 from fluffle.schemas import ClientFailed, Event, Experiment, UserError
 from fluffle.schemas.codec import MAX_TENSORS
-from fluffle.schemas.messages import resident_update_id
+from fluffle.schemas.messages import site_update_id
 from tests.aggregator.scripted import Federation
 from tests.aggregator.scripted_sites import SiteFederation
 from tests.left_out import Lack
@@ -48,7 +48,7 @@ class Prometheus:
     def watch(self, federation, instance):
         self._instance = instance
         self._registry = new_registry()
-        tell_service(self._registry, "aggregator", "fluffle")
+        register_service_info(self._registry, "aggregator", "fluffle")
         self.metrics = AggregatorMetrics(self._registry, federation.folder)
         self.metrics.service = federation.service
 
@@ -107,7 +107,7 @@ def fail(federation, site):
     version = federation.coordinator.version
     failed = ClientFailed(
         run=federation.coordinator.run,
-        update_id=resident_update_id("run", site, version, 0),
+        update_id=site_update_id("run", site, version, 0),
         **{"client": site, "turn": 1, "worker": site, "base_version": version},
         reason="KeyError: 'creatinine'",
     )

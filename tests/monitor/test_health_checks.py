@@ -8,7 +8,7 @@ from urllib.error import HTTPError
 
 import pytest
 
-from fluffle.monitor.health_checks import Readiness, served
+from fluffle.monitor.health_checks import Readiness, serve_probes
 from fluffle.monitor.prometheus import new_registry
 
 
@@ -23,7 +23,7 @@ def asked(url: str) -> tuple[int, str]:
 def test_each_path_answers_for_itself() -> None:
     # Given a service that is starting
     readiness = Readiness()
-    with served(new_registry(), 0, "127.0.0.1", readiness) as url:
+    with serve_probes(new_registry(), 0, "127.0.0.1", readiness) as url:
         base = url.removesuffix("/metrics")
         # Then it lives, is not ready, and says why
         assert asked(f"{base}/livez") == (200, "ok\n")
@@ -41,12 +41,12 @@ def test_each_path_answers_for_itself() -> None:
 
 @pytest.mark.skipif(not socket.has_dualstack_ipv6(), reason="this machine has no IPv6")
 def test_one_address_is_for_ipv6_and_ipv4() -> None:
-    with served(new_registry(), 0, "::") as url:
+    with serve_probes(new_registry(), 0, "::") as url:
         for host in ("[::1]", "127.0.0.1"):
             assert asked(url.replace("[::]", host).replace("/metrics", "/livez")) == (200, "ok\n")
 
 
 @pytest.mark.parametrize("path", ["/livez", "/readyz"])
 def test_a_probe_says_nothing_of_what_it_is_of(path: str) -> None:
-    with served(new_registry(), 0, "127.0.0.1") as url:
+    with serve_probes(new_registry(), 0, "127.0.0.1") as url:
         assert "fluffle" not in asked(url.replace("/metrics", path))[1]

@@ -19,8 +19,13 @@ import pytest
 import yaml
 
 from fluffle.broker.embedded import EmbeddedBroker
-from fluffle.monitor.health_checks import served
-from fluffle.monitor.prometheus import EvaluatorMetrics, WorkerMetrics, new_registry, tell_service
+from fluffle.monitor.health_checks import serve_probes
+from fluffle.monitor.prometheus import (
+    EvaluatorMetrics,
+    WorkerMetrics,
+    new_registry,
+    register_service_info,
+)
 from fluffle.schemas import ClientUpdate, Evaluation
 from tests.aggregator.test_service import clients
 from tests.left_out import Lack
@@ -113,10 +118,10 @@ def test_the_dashboard_asks_for_nothing_that_we_do_not_serve(tmp_path: Path) -> 
         assert one.service.run() == "finished"
         samples = scrape(one.url)
     registry = new_registry()
-    tell_service(registry, "worker", "fluffle")
+    register_service_info(registry, "worker", "fluffle")
     WorkerMetrics(registry, 1)
     EvaluatorMetrics(registry)
-    with served(registry, 0, "127.0.0.1") as url:
+    with serve_probes(registry, 0, "127.0.0.1") as url:
         samples |= scrape(url)
     ours = {name.partition("{")[0] for name in samples}
     # Then every name that is not the broker's is among it

@@ -18,7 +18,7 @@ from fluffle.aggregator.run_context import RunContext
 from fluffle.aggregator.service import AggregatorService
 from fluffle.broker import Envelope
 from fluffle.broker.embedded import EmbeddedBroker
-from fluffle.monitor.health_checks import served
+from fluffle.monitor.health_checks import serve_probes
 from fluffle.monitor.prometheus import AggregatorMetrics, WorkerMetrics, new_registry
 from fluffle.schemas import ClientFailed, ClientUpdate, UserError
 from tests.aggregator.test_service import check, clients, envelope, experiment
@@ -58,7 +58,7 @@ class Measured:
 @contextmanager
 def measured(broker: EmbeddedBroker, folder: Path) -> Iterator[Measured]:
     registry = new_registry()
-    with served(registry, 0, "127.0.0.1") as url:
+    with serve_probes(registry, 0, "127.0.0.1") as url:
         one = Measured(broker, folder, url, registry)
         yield one
         one.port.close()
@@ -190,7 +190,7 @@ def test_a_worker_counts_its_turns_by_what_came_of_them() -> None:
         None,
     ):
         metrics.on_turn(answer)
-    with served(registry, 0, "127.0.0.1") as url:
+    with serve_probes(registry, 0, "127.0.0.1") as url:
         samples = scrape(url)
     turns = {
         outcome: samples[f'fluffle_worker_turns_total{{outcome="{outcome}"}}']
@@ -205,10 +205,10 @@ def test_a_worker_counts_its_turns_by_what_came_of_them() -> None:
 
 def test_a_port_that_is_taken_is_said_in_one_line() -> None:
     registry = new_registry()
-    with served(registry, 0, "127.0.0.1") as url:
+    with serve_probes(registry, 0, "127.0.0.1") as url:
         port = int(url.split(":")[2].split("/")[0])
         with (
             pytest.raises(UserError, match=r"Choose another --metrics-port"),
-            served(registry, port, "127.0.0.1"),
+            serve_probes(registry, port, "127.0.0.1"),
         ):
             pass

@@ -13,13 +13,13 @@ from fluffle.monitor.stall_diagnosis import (
     why_nobody_leads,
     why_rejected,
 )
-from fluffle.schemas.wire.run_status import Depth, OpenTurn, Participant, RunStatus
+from fluffle.schemas.wire.run_status import OpenTurn, Participant, QueueDepth, RunStatus
 
 AT_WORK = Participant(name="far", slots=1, heard_at=0.0)
 IDLE = [OpenTurn(client=str(n), version=1, for_s=90.0) for n in range(3)]
 
 
-def glimpse(**what: Any) -> RunStatus:
+def snapshot(**what: Any) -> RunStatus:
     """A run with three turns, of which worker w trains the oldest."""
     busy = OpenTurn(client="0", version=1, for_s=90.0, worker="w")
     usual = {
@@ -34,7 +34,7 @@ def glimpse(**what: Any) -> RunStatus:
             "slots": 1,
             "present": [],
         },
-        "depths": {"assignments": Depth(ready=2, consumers=1)},
+        "depths": {"assignments": QueueDepth(ready=2, consumers=1)},
         "turns": [busy, *IDLE[1:]],
     }
     return RunStatus(**{**usual, **what})
@@ -44,7 +44,7 @@ def glimpse(**what: Any) -> RunStatus:
     ("what", "says"),
     [
         ({}, ""),
-        ({"depths": {"assignments": Depth(ready=3, consumers=0)}}, "No worker is connected"),
+        ({"depths": {"assignments": QueueDepth(ready=3, consumers=0)}}, "No worker is connected"),
         ({"turns": IDLE}, "3 turns wait, but no worker has started any of them"),
         ({"turns": IDLE, "virtual": True}, ""),
         ({"in_flight": None, "turns": [], "workers": 0}, "No site is connected"),
@@ -57,16 +57,16 @@ def glimpse(**what: Any) -> RunStatus:
         ({"in_flight": None, "pause_s": 600.0, "present": [AT_WORK]}, ""),
         ({"in_flight": None, "missing_sites": "Version 2 has waited"}, "Version 2 has waited"),
         ({"busy": {"commit": 0.9}}, ""),
-        ({"busy": {"commit": 0.5}, "depths": {"updates": Depth(ready=9)}}, ""),
+        ({"busy": {"commit": 0.5}, "depths": {"updates": QueueDepth(ready=9)}}, ""),
         (
-            {"busy": {"fold": 0.2, "commit": 0.7}, "depths": {"updates": Depth(ready=9)}},
+            {"busy": {"fold": 0.2, "commit": 0.7}, "depths": {"updates": QueueDepth(ready=9)}},
             "The aggregator is the bottleneck: 9 updates wait, and it works 90% of the time",
         ),
         ({"broker": "", "ended": "finished", "turns": IDLE}, ""),
     ],
 )
 def test_what_a_run_waits_for(what: dict[str, Any], says: str) -> None:
-    found = why_it_waits(glimpse(**what))
+    found = why_it_waits(snapshot(**what))
     assert found.startswith(says)
     assert bool(found) == bool(says)
 

@@ -10,11 +10,11 @@ import pytest
 from rich.console import Console
 
 from fluffle.aggregator.ledger.summary import summarise
-from fluffle.aggregator.ledger.view import opened
+from fluffle.aggregator.ledger.view import open_ledger
 from fluffle.base import logs
 from fluffle.broker import Envelope
-from fluffle.monitor.terminal_display import Display, print_summary, readable
-from fluffle.monitor.throughput import Pace, expected_end
+from fluffle.monitor.terminal_display import Display, metric_rows, print_summary
+from fluffle.monitor.throughput import ThroughputMeter, expected_end
 from fluffle.schemas import Assignment, Evaluation, RunStamp
 from fluffle.schemas.experiment import ExperimentTable
 from fluffle.worker.datasets import Source, cache
@@ -28,7 +28,7 @@ TURN = {"assignment_id": "earlier:1:0", "client": "0", "turn": 1, "version": 0, 
 def test_what_others_wrote_is_shown_as_it_is(capfd: pytest.CaptureFixture[str]) -> None:
     # Given a reason for a failure that looks like markup, from somebody's exception
     # When it is logged during a run
-    with logs.installed("info", "text"), Display("run") as display:
+    with logs.command_logging("info", "text"), Display("run") as display:
         _log.info("client 3 failed: KeyError: '[/weights]' [red]not in[/] index [0]")
     # Then it is there letter by letter (and did not end the aggregator)
     assert "'[/weights]' [red]not in[/] index [0]" in capfd.readouterr().err
@@ -58,12 +58,12 @@ def test_what_others_wrote_is_shown_as_it_is(capfd: pytest.CaptureFixture[str]) 
 def test_a_task_without_an_accuracy_shows_its_loss_and_metrics(
     metrics: dict[str, float], shown: list[tuple[str, str]]
 ) -> None:
-    assert readable(metrics) == shown
+    assert metric_rows(metrics) == shown
 
 
 def summary_rows(folder: Path) -> dict[str, str]:
     seen = io.StringIO()
-    with opened(folder) as ledger:
+    with open_ledger(folder) as ledger:
         print_summary(Console(file=seen), summarise(ledger), folder)
     rows = [line.split("  ", 1) for line in seen.getvalue().splitlines()]
     return {name: value.strip() for name, value in rows}
@@ -103,7 +103,7 @@ def test_the_summary_sets_leftovers_of_another_run_apart_and_counts_kept_updates
 
 
 def test_the_pace_is_steady_if_a_version_takes_a_minute() -> None:
-    pace = Pace()
+    pace = ThroughputMeter()
     for second in range(500):
         version = second // 60
         pace.see(second, version, updates=3 * version)
@@ -112,7 +112,7 @@ def test_the_pace_is_steady_if_a_version_takes_a_minute() -> None:
 
 
 def test_the_pace_falls_while_a_version_is_overdue_and_forgets_a_slow_beginning() -> None:
-    pace = Pace()
+    pace = ThroughputMeter()
     pace.see(0, 0, updates=0)
     for version in range(1, 31):
         pace.see(100 + version, version, updates=version)
@@ -151,5 +151,5 @@ def test_a_data_set_that_only_its_last_source_has_is_fetched_with_one_line(
     monkeypatch.setenv("FLUFFLE_DATA", str(tmp_path))
     sources = (Source("first", absent), Source("second", absent), Source("third", good))
     with Display("run") as display:
-        cache.ensure(recipe(*sources), display.fetching)
+        cache.ensure_cached(recipe(*sources), display.fetching)
     assert said == ["fetching the data set small"]

@@ -161,7 +161,7 @@ class Tracked:
             aggregation={"quorum": 3},
         )
 
-    def go_on(self, answers: int) -> None:
+    def resume_download(self, answers: int) -> None:
         for _ in range(answers):
             self.federation.answer(3)
             self.evaluate()
@@ -196,12 +196,12 @@ def test_a_run_that_is_resumed_and_tracked_again_has_every_point_once(
     curves = tmp_path / "curves"
     run = Tracked(tmp_path / "run")
     with tracked(run.federation.service, [make(curves)]):
-        run.go_on(3)
+        run.resume_download(3)
     run.federation.die()
     # When it is resumed, goes on to its end, and is tracked once more after that
     run.federation.start()
     with tracked(run.federation.service, [make(curves)]):
-        run.go_on(6)
+        run.resume_download(6)
         assert run.federation.service.outcome == "finished"
     with tracked(run.federation.service, [make(curves)]):
         pass
@@ -221,7 +221,7 @@ def test_a_torn_event_file_is_gone_on_with(tmp_path: Path, said: list[str]) -> N
     # Given a process that was killed while it wrote a point
     run = Tracked(tmp_path / "run")
     with tracked(run.federation.service, [tensorboard(tmp_path)]):
-        run.go_on(3)
+        run.resume_download(3)
     (events,) = (tmp_path / "run").glob("events.*")
     whole = read_tensorboard(tmp_path, "run")
     events.write_bytes(events.read_bytes()[:-7])
@@ -251,7 +251,7 @@ def test_a_server_that_is_down_ends_no_run_and_its_password_is_not_said(
 ) -> None:
     run = Tracked(tmp_path / "run")
     with tracked(run.federation.service, [Unreachable()]):
-        run.go_on(7)
+        run.resume_download(7)
     assert run.federation.service.outcome == "finished"
     assert [line for line in said if "trying again" in line] == [
         "Unreachable: http://tracking:5000 is down; trying again"

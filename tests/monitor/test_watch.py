@@ -22,8 +22,8 @@ from fluffle.aggregator.observers.live_status import StatusObserver
 from fluffle.aggregator.run_context import RunContext
 from fluffle.broker import Envelope
 from fluffle.commands.app import app
-from fluffle.monitor.live.broker_reader import Onlooker
-from fluffle.monitor.live.run_discovery import Runs
+from fluffle.monitor.live.broker_reader import BrokerReader
+from fluffle.monitor.live.run_discovery import RunDiscovery
 from fluffle.monitor.live.run_snapshot import BARS, POINTS, REASONS, ROWS, RunReading
 from fluffle.monitor.live.server import LiveServer
 from fluffle.schemas import Evaluation, Event, Experiment, UserError
@@ -67,7 +67,7 @@ def write_crowd(folder: Path, clients: int = 1000, versions: int = 500, name: st
 def server(tmp_path: Path) -> Iterator[LiveServer]:
     """Serves the folder ``runs``, which is empty at first."""
     (tmp_path / "runs").mkdir()
-    one = LiveServer(Runs([tmp_path / "runs"]), 0)
+    one = LiveServer(RunDiscovery([tmp_path / "runs"]), 0)
     thread = threading.Thread(target=one.serve, daemon=True)
     thread.start()
     yield one
@@ -170,7 +170,7 @@ def shown(folder: Path) -> RunStatus:
 def test_an_onlooker_hears_of_the_last_versions_test_examples(tmp_path: Path) -> None:
     # Given an onlooker who has seen a version as it was measured on validation examples
     seen = shown(tmp_path / "run")
-    onlooker = Onlooker("amqp://onlooker:word@localhost")
+    onlooker = BrokerReader("amqp://onlooker:word@localhost")
     for elapsed_s, metrics in (
         (3.0, {"validation_loss": 0.5}),
         (4.0, {"validation_loss": 0.5, "loss": 0.25}),
@@ -188,7 +188,7 @@ def test_an_onlookers_curves_go_on_however_long_it_watches(
     # Given an onlooker that has room for eight points
     monkeypatch.setattr("fluffle.monitor.live.broker_reader._MAX_POINTS", 8)
     seen = shown(tmp_path / "run")
-    onlooker = Onlooker("amqp://onlooker:word@localhost")
+    onlooker = BrokerReader("amqp://onlooker:word@localhost")
     # When a hundred versions are evaluated
     for version in range(100):
         more = {"evaluated_version": version, "elapsed_s": 1.0, "metrics": {"loss": 0.5}}
@@ -234,7 +234,7 @@ def test_what_the_leader_has_in_its_hands_is_shown_while_it_has(tmp_path: Path) 
 def test_runs_are_found_at_both_depths(tmp_path: Path) -> None:
     write_run(tmp_path / "runs" / "first")
     write_run(tmp_path / "runs" / "experiments" / "mnist.toml")
-    state = Runs([tmp_path / "runs"]).state(None)
+    state = RunDiscovery([tmp_path / "runs"]).state(None)
     assert {run["label"] for run in state["runs"]} == {"first", "mnist.toml"}
 
 
@@ -309,11 +309,11 @@ def test_runs_are_found_as_they_come_and_the_newest_is_shown(
     assert first_event(server)["run"] is None
     write_run(tmp_path / "runs" / "one")
     write_run(tmp_path / "runs" / "two")
-    state = Runs([tmp_path / "runs"]).state("one")
+    state = RunDiscovery([tmp_path / "runs"]).state("one")
     assert sorted(run["label"] for run in state["runs"]) == ["one", "two"]
     assert state["run"]["label"] == "one"
     # Nobody can ask for another folder by a name
-    assert Runs([tmp_path / "runs" / "one"]).state("../two")["run"]["label"] == "one"
+    assert RunDiscovery([tmp_path / "runs" / "one"]).state("../two")["run"]["label"] == "one"
 
 
 @pytest.mark.slow
@@ -344,4 +344,4 @@ def test_what_a_user_can_get_wrong_is_one_line(tmp_path: Path) -> None:
         taken.bind(("127.0.0.1", 0))
         taken.listen()
         with pytest.raises(UserError, match="Choose another --port"):
-            LiveServer(Runs([tmp_path]), taken.getsockname()[1])
+            LiveServer(RunDiscovery([tmp_path]), taken.getsockname()[1])

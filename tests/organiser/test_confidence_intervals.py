@@ -7,7 +7,7 @@ from scipy import stats
 from fluffle.organiser.study_table.confidence_intervals import (
     Estimate,
     auc_of_all,
-    of_different_patients,
+    pool_independent,
     t_quantile,
 )
 from fluffle.organiser.study_table.roc_and_calibration import BinnedScores
@@ -50,7 +50,7 @@ def one_site(rng, visits):
 
 def five_folds(rng, visits):
     folds = [Estimate.of(findings(*ward(rng, 50, visits)), "auc") for _ in range(5)]
-    return of_different_patients(folds, [1] * 5), "auc", AUC
+    return pool_independent(folds, [1] * 5), "auc", AUC
 
 
 def three_sites(rng, visits):

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from fluffle.aggregator.task_headers import task_headers
-from fluffle.plugins.normalised_code import plain
+from fluffle.plugins.normalised_code import normalise_code
 from fluffle.schemas import Experiment
 from fluffle.schemas.wire.task_headers import RunTask
 from fluffle.worker.tasks.task_hash_check import OtherTask, check_same_task
@@ -24,7 +24,7 @@ from fluffle.worker.tasks.task_hash_check import OtherTask, check_same_task
     ],
 )
 def test_other_code_stays_other_code(one: bytes, other: bytes) -> None:
-    assert plain(one) != plain(other)
+    assert normalise_code(one) != normalise_code(other)
 
 
 def test_a_machine_may_have_other_line_ends_and_comments(tmp_path: Path) -> None:

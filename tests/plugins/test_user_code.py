@@ -15,7 +15,7 @@ import pytest
 from fluffle.aggregator.ledger.writer import Ledger
 from fluffle.aggregator.run_context import RunContext
 from fluffle.aggregator.service import AggregatorService
-from fluffle.base.errors import contained, describe
+from fluffle.base.errors import describe, reraise_if_fatal
 from fluffle.base.tracebacks import noting_failures
 from fluffle.broker import Envelope
 from fluffle.broker.embedded import EmbeddedBroker
@@ -31,7 +31,7 @@ from fluffle.schemas import (
     UserError,
 )
 from fluffle.site.gate.gate import Gate
-from fluffle.site.service.service import ResidentService
+from fluffle.site.service.service import SiteService
 from fluffle.worker.services.client_state_store import ClientStates
 from fluffle.worker.services.evaluator import EvaluatorService
 from fluffle.worker.services.shutdown import Shutdown
@@ -322,7 +322,7 @@ def test_what_a_training_raises_costs_a_site_that_stays_one_version(
             service.stop()
 
     trainer = UsersTrainer(code)
-    service = ResidentService(
+    service = SiteService(
         *(Gate(broker.worker("lab-3", 0)), "lab-3"),
         stay=True,
         on_turn=on_turn,
@@ -357,4 +357,4 @@ def test_a_turn_that_fails_for_a_reason_without_text_is_told_as_its_kind() -> No
     assert describe(UserError("mend it")) == "mend it"
     assert len(describe(ValueError("\ud800" * 5000))) == 2000
     with pytest.raises(KeyboardInterrupt):
-        contained(KeyboardInterrupt())
+        reraise_if_fatal(KeyboardInterrupt())

@@ -22,13 +22,13 @@ from fluffle.aggregator.ledger.summary import summarise
 from fluffle.aggregator.ledger.writer import Ledger
 from fluffle.commands.app import app
 from fluffle.report import client_figures, figures, tables
-from fluffle.report.costs import reached, spent, target_of, worker_hours
+from fluffle.report.costs import cost_at_version, target_of, version_at_target, worker_hours
 from fluffle.report.curves import by_client, progress
 from fluffle.report.entry_points import plot
 from fluffle.report.interactive import INTERACTIVE
 from fluffle.report.page import write_report
 from fluffle.report.run_data import RunData, _labels, read_runs
-from fluffle.report.style import RC, Empty, digits
+from fluffle.report.style import RC, EmptyFigure, digits
 from fluffle.schemas import Experiment, Plan, UserError
 from fluffle.tabular.table import PrintedCell
 from tests.report.conftest import BY_CLIENT
@@ -146,7 +146,7 @@ def test_under_the_real_clock_a_worker_counts_from_its_first_turn_to_its_last(
 
 def test_under_the_virtual_clock_each_client_in_flight_has_a_worker(virtual: RunData) -> None:
     # Five clients, all in flight; an hour costs 3,600
-    there = spent(virtual, 1)
+    there = cost_at_version(virtual, 1)
     assert there.worker_hours * 3600 == pytest.approx(50)
     assert there.cost == pytest.approx(50)
 
@@ -154,9 +154,9 @@ def test_under_the_virtual_clock_each_client_in_flight_has_a_worker(virtual: Run
 def test_the_target_is_reached_when_its_version_was_made_not_when_it_was_measured(
     virtual: RunData,
 ) -> None:
-    assert reached(virtual, 0.5) == 1
-    assert reached(virtual, 0.76) is None
-    assert spent(virtual, 1).time_s == 10
+    assert version_at_target(virtual, 0.5) == 1
+    assert version_at_target(virtual, 0.76) is None
+    assert cost_at_version(virtual, 1).time_s == 10
     assert target_of([virtual]) == 0.5
 
 
@@ -334,7 +334,7 @@ def test_turns_that_took_no_time_are_not_drawn(virtual: RunData) -> None:
     nothing = np.zeros(len(virtual.turns.end_s))
     instant = replace(virtual, turns=replace(virtual.turns, start_s=nothing, end_s=nothing))
     with pytest.raises(
-        Empty, match=r"all turns took 0 s\. To simulate slow devices, set devices\.preset"
+        EmptyFigure, match=r"all turns took 0 s\. To simulate slow devices, set devices\.preset"
     ):
         client_figures.timeline([instant])
     assert len(client_figures.timeline([instant, virtual]).axes) == 1
@@ -347,12 +347,12 @@ def test_a_notebook_shows_a_plot_by_itself(real: RunData) -> None:
 
 
 def test_what_cannot_be_drawn_says_why(tmp_path: Path, real: RunData) -> None:
-    with pytest.raises(Empty, match="writes only under the virtual clock"):
+    with pytest.raises(EmptyFigure, match="writes only under the virtual clock"):
         client_figures.timeline([real])
     quiet = read_runs([write_run(tmp_path / "quiet", metrics={}, losses=False)])
-    with pytest.raises(Empty, match="no dropout, no rejected message and no failure"):
+    with pytest.raises(EmptyFigure, match="no dropout, no rejected message and no failure"):
         figures.losses(quiet)
-    with pytest.raises(Empty, match="no version has been evaluated"):
+    with pytest.raises(EmptyFigure, match="no version has been evaluated"):
         progress(quiet, "time")
 
 
@@ -403,7 +403,7 @@ def test_the_confusion_matrix_of_the_last_version_is_drawn(tmp_path: Path) -> No
     assert [text.get_text() for text in figure.axes[0].texts] == ["75", "25"]
     # One that is of an earlier version is none of this run's as it stands
     counted.write_text('{"version": 1, "counts": [[3, 1], [0, 0]]}')
-    with pytest.raises(Empty, match="fluffle export"):
+    with pytest.raises(EmptyFigure, match="fluffle export"):
         figures.confusion(read_runs([folder]))
     # And one that somebody has broken is said
     counted.write_text('{"version": 2, "counts": [1]}')

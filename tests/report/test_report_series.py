@@ -14,7 +14,7 @@ from fluffle.report import tables
 from fluffle.report.curves import AXES, band, progress
 from fluffle.report.page import write_report
 from fluffle.report.run_data import RunData, read_runs
-from fluffle.report.series import series_of, together
+from fluffle.report.series import merge_seeds, series_of
 from fluffle.report.style import bar, line, marker
 from fluffle.tabular.table import PrintedCell
 from tests.runs import write_run
@@ -50,8 +50,8 @@ def test_seeds_are_put_together_and_named_by_what_differs(runs: list[RunData]) -
     assert (plain.seeds, prox.seeds) == ((1, 2, 3), (1, 2, 3))
     assert (plain.label, prox.label) == ("plain", "proximal_mu 0.1")
     # And what is counted is that of all seeds
-    assert len(together(plain).updates.client) == 3 * len(runs[0].updates.client)
-    assert together(plain).dropouts == 3 * runs[0].dropouts
+    assert len(merge_seeds(plain).updates.client) == 3 * len(runs[0].updates.client)
+    assert merge_seeds(plain).dropouts == 3 * runs[0].dropouts
 
 
 def test_one_seed_of_each_and_one_run_twice_stay_what_they_are(

@@ -10,7 +10,7 @@ import pytest
 import fluffle as fl
 from fluffle.report import tables
 from fluffle.report.curves import progress
-from fluffle.report.run_data import Evaluations, read_runs
+from fluffle.report.run_data import EvaluationArrays, read_runs
 from fluffle.sweeps.halving import score
 from tests.runs import write_run
 
@@ -86,7 +86,7 @@ def test_a_metric_needs_a_direction_and_must_exist(tmp_path, best_by, said):
 def test_the_axis_shows_the_whole_curve(tmp_path, most):
     (run,) = read_runs([write_run(tmp_path)])
     accuracy = np.array([0.1, *[most] * 29])
-    evaluations = Evaluations(np.arange(30) // 10, {"accuracy": accuracy})
+    evaluations = EvaluationArrays(np.arange(30) // 10, {"accuracy": accuracy})
     low, high = progress([replace(run, evaluations=evaluations)], "updates").axes[0].get_ylim()
     assert low <= 10
     assert high >= 100 * most

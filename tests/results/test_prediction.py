@@ -15,9 +15,9 @@ import pytest
 
 import fluffle as fl
 from fluffle.plugins import user_code
-from fluffle.results.code_variants import doubt_about_tests
+from fluffle.results.code_variants import differing_tests_warning
 from fluffle.results.export import export
-from fluffle.results.model_loading import Places
+from fluffle.results.model_loading import SourcePaths
 from fluffle.results.prediction import predictions
 from fluffle.schemas import Plan
 from fluffle.worker.tasks.registry import load_task
@@ -150,7 +150,7 @@ def test_a_second_run_is_told_of_other_columns_and_test_examples(
     second = simulate(tmp_path / "b", "other.py:Linear", code=tmp_path, initial=initial)
     assert any("order pain, weight, but model.npz has weight, pain" in line for line in said)
     runs = {run.folder: run.experiment for run in (first, second)}
-    assert "different test examples" in str(doubt_about_tests(runs))
+    assert "different test examples" in str(differing_tests_warning(runs))
     with pytest.warns(UserWarning, match="times larger.*1 empty row"):
         outputs = first.predict(NEW.assign(weight=NEW.weight * 1000).reindex([-1, *NEW.index]))
     assert np.flatnonzero(np.isnan(outputs)).tolist() == [0]
@@ -225,7 +225,7 @@ def test_the_organiser_of_sites_predicts_without_data(
     run = experiment(task={"name": "linear.py:Linear", "clients": 0}, training={})
     plan = Plan.of(run, "delta", code=tmp_path)
     w = np.arange(1, 3 + ("categories" in arguments), dtype=np.float32)
-    predict = partial(predictions, tmp_path, plan, Places(), {"trainable/w": w}, NEW)
+    predict = partial(predictions, tmp_path, plan, SourcePaths(), {"trainable/w": w}, NEW)
     if refusal:
         with pytest.raises(fl.UserError, match=refusal):
             predict()

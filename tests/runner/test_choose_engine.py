@@ -16,7 +16,7 @@ from fluffle.aggregator.ledger.reader import LedgerReader
 from fluffle.aggregator.run_context import RunContext
 from fluffle.aggregator.service import AggregatorService
 from fluffle.broker.embedded import EmbeddedBroker
-from fluffle.runner.choose_engine import resolved, with_engine
+from fluffle.runner.choose_engine import resolve_engine, with_engine
 from fluffle.schemas import Experiment, UserError
 
 ROOT = Path(__file__).parents[2]
@@ -81,7 +81,7 @@ def test_without_jax_the_experiment_is_as_if_it_had_said_nothing(
     monkeypatch.setenv("KERAS_BACKEND", "tensorflow")
     # When the engine is chosen there
     plain = Experiment.model_validate({**TABLES, "training": {"optimizer": "sgd"}})
-    found, _ = resolved(Experiment.model_validate(TABLES), tmp_path, tmp_path)
+    found, _ = resolve_engine(Experiment.model_validate(TABLES), tmp_path, tmp_path)
     # Then the experiment has the bytes of one that leaves it out
     assert found.model_dump_json() == plain.model_dump_json()
     assert with_engine(plain, "jax").training.engine == "jax"

@@ -11,8 +11,8 @@ import zstandard
 from fluffle.schemas import Experiment, GlobalModel, Plan, RunStamp, decode, encode, transforms
 from fluffle.schemas.tensors import DTYPES, spec, tensors_sha256
 from fluffle.schemas.transforms.entropy_coding import unpack
-from fluffle.schemas.weights.model_differences import DownloadSizes, difference, put_together
-from fluffle.schemas.weights.rounded_model import as_received, packed
+from fluffle.schemas.weights.model_differences import DownloadSizes, apply_difference, difference
+from fluffle.schemas.weights.rounded_model import as_received, pack_model
 from fluffle.worker.services.turn_answers import payload_bytes
 from tests.fuzz.promises import PACKED_SHAPE, check_packed
 
@@ -63,8 +63,8 @@ def test_every_way_to_a_version_gives_the_same_near_weights(shape, dtype):
     for weights in history(shape, dtype, rng):
         model = model_of(weights)
         base = bases[rng.integers(len(bases))]
-        sent = model.model_copy(update={"tensors": difference(packed(model).tensors, base)})
-        bases.append(put_together(decode(encode(sent)).tensors, base))
+        sent = model.model_copy(update={"tensors": difference(pack_model(model).tensors, base)})
+        bases.append(apply_difference(decode(encode(sent)).tensors, base))
         received = as_received(model.model_copy(update={"tensors": bases[-1]})).tensors
         assert tensors_sha256(received) == tensors_sha256(as_received(model).tensors)
         assert [*spec(received).items()] == [*spec(model.tensors).items()]
@@ -132,9 +132,9 @@ def test_a_client_is_charged_its_differences_or_a_whole_model():
     for version, weights in enumerate(walk):
         model = model_of(weights, version).model_copy(update={"tensors": {W: weights}})
         sizes.add(model, before)
-        levels = packed(model).tensors
+        levels = pack_model(model).tensors
         whole = payload_bytes(difference(levels))
-        chain.append(payload_bytes(difference(levels, before and packed(before).tensors)))
+        chain.append(payload_bytes(difference(levels, before and pack_model(before).tensors)))
         for every in (n for n in (1, 3, 12) if version % n == 0):
             missed = chain[held.get(every, -1) + 1 :]
             assert sizes.fetch(str(every)) == (whole if every == 12 else sum(missed))
@@ -172,7 +172,7 @@ def test_bytes_that_claim_too_much_are_refused_in_little_memory():
             with pytest.raises(ValueError, match=cause):
                 list(unpack(bomb, (16, 16)))
         with pytest.raises(ValueError, match="1,000,000,000 bytes"):
-            put_together(huge)
+            apply_difference(huge)
         assert tracemalloc.get_traced_memory()[1] < 2**20
     finally:
         tracemalloc.stop()

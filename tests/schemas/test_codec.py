@@ -32,7 +32,7 @@ from fluffle.schemas import (
     tensors_sha256,
 )
 from fluffle.schemas.codec import MAX_RANK, pack, unpack
-from fluffle.schemas.messages import TYPES, ClientState, StateRequest, order
+from fluffle.schemas.messages import TYPES, ClientState, StateRequest, model_order
 from fluffle.schemas.tensors import DTYPES, Array
 
 names = st.from_regex(r"[A-Za-z0-9][A-Za-z0-9._:-]{0,30}", fullmatch=True)
@@ -282,17 +282,17 @@ def test_headers_order_models_by_start_epoch_version_and_attempt(
 ) -> None:
     plan = Plan.of(Experiment(), "delta")
     model = GlobalModel(run=run, version=version, attempt=attempt, plan=plan, tensors={})
-    assert order(model.headers()) == (run.run_started, run.epoch, version, attempt)
+    assert model_order(model.headers()) == (run.run_started, run.epoch, version, attempt)
 
 
 @pytest.mark.parametrize("value", ["7", 7.5, float("inf"), None, b"7", [7]])
 def test_headers_that_are_not_ours_have_no_order(value: object) -> None:
     good: dict[str, object] = {"run_started": 1, "epoch": 1, "version": 1, "attempt": 1}
     with pytest.raises(TypeError):
-        order({**good, "version": value})
+        model_order({**good, "version": value})
     good.pop("epoch")
     with pytest.raises(KeyError):
-        order(good)
+        model_order(good)
 
 
 def test_a_message_with_a_field_out_of_bounds_cannot_even_be_made() -> None:

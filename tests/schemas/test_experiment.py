@@ -263,7 +263,8 @@ def test_what_decides_is_a_part_of_the_training_examples() -> None:
 def test_an_experiment_imports_only_its_own_strategy() -> None:
     code = (
         "import sys; from fluffle.schemas import Experiment; Experiment(); "
-        "print(sum(name.startswith('fluffle.aggregator') for name in sys.modules))"
+        "files = [name for name, one in sys.modules.items() if not hasattr(one, '__path__')]; "
+        "print(sum(name.startswith('fluffle.aggregator') for name in files))"
     )
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
-    assert 0 < int(done.stdout) < 20
+    assert 0 < int(done.stdout) < 18

@@ -8,7 +8,7 @@ import pytest
 from fluffle.schemas import UserError
 from fluffle.schemas.codec import MAX_TENSORS, decode, pack, unpack
 from fluffle.schemas.errors import DecodeError
-from fluffle.worker.training.message_size import check_fits
+from fluffle.worker.training.message_size import check_message_size
 
 
 def test_a_file_holds_them_and_a_message_does_not():
@@ -21,6 +21,6 @@ def test_a_file_holds_them_and_a_message_does_not():
 
 def test_what_a_strategy_sends_along_counts_before_a_run():
     sent = {f"trainable/{i}": ("float32", (1,)) for i in range(MAX_TENSORS - 1)}
-    check_fits(sent)
+    check_message_size(sent)
     with pytest.raises(UserError, match="39,998 with the tensors that the strategy adds"):
-        check_fits(sent, copies=2)
+        check_message_size(sent, copies=2)

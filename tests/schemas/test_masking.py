@@ -20,16 +20,16 @@ from fluffle.schemas.secure_masks import (
     Sealed,
     add_mask,
     add_words,
-    blur,
-    fixed,
-    info,
+    from_fixed_point,
     mask,
     mask_sum,
+    mask_sum_noise,
     masked_spec,
     public_key,
-    real,
     seal,
+    seal_context,
     set_digest,
+    to_fixed_point,
     unseal,
 )
 from fluffle.schemas.tables.secure_aggregation import CAPACITY, SecureTable, scale_of
@@ -47,7 +47,7 @@ def test_a_key_a_mask_and_fixed_point_numbers_are_those_of_the_papers() -> None:
     # When the same is made here
     stream = np.zeros(40, np.uint32)
     add_mask(stream, bytes.fromhex(GOLDEN["seed"]), 1)
-    words = fixed(tensors, GOLDEN["scale"], 1.0)
+    words = to_fixed_point(tensors, GOLDEN["scale"], 1.0)
     masked = words.copy()
     add_mask(masked, bytes.fromhex(GOLDEN["seed"]), 1)
     weighted = np.zeros(words.size, np.uint32)
@@ -67,8 +67,8 @@ def test_a_seal_of_rfc_9180_opens_and_is_bound_to_what_it_was_made_for() -> None
 
     # When it is opened for that update, then it opens
     assert len(golden) == SEAL_BYTES
-    assert info(SEALED, "run-1:4:2", "2").decode() == GOLDEN["info"]
-    assert unseal(golden, PRIVATE, info(SEALED, "run-1:4:2", "2")) == seed
+    assert seal_context(SEALED, "run-1:4:2", "2").decode() == GOLDEN["info"]
+    assert unseal(golden, PRIVATE, seal_context(SEALED, "run-1:4:2", "2")) == seed
 
     # And for anything else it does not: another update, client, run, length or promise, or key
     for sealed, update_id, client in (
@@ -80,9 +80,9 @@ def test_a_seal_of_rfc_9180_opens_and_is_bound_to_what_it_was_made_for() -> None
         (SEALED._replace(max_weight=17), "run-1:4:2", "2"),
     ):
         with pytest.raises(DecodeError, match="cannot be decrypted"):
-            unseal(golden, PRIVATE, info(sealed, update_id, client))
+            unseal(golden, PRIVATE, seal_context(sealed, update_id, client))
     with pytest.raises(DecodeError, match="cannot be decrypted"):
-        unseal(golden, bytes([8] * 32), info(SEALED, "run-1:4:2", "2"))
+        unseal(golden, bytes([8] * 32), seal_context(SEALED, "run-1:4:2", "2"))
 
 
 @given(st.binary(max_size=2 * SEAL_BYTES))
@@ -121,13 +121,13 @@ def test_the_unmasked_sum_is_the_sum_of_the_fixed_point_numbers(data: st.DataObj
     sealed = Sealed("run-1", 6, 2, table.max_weight)
     total, members = np.zeros(6, np.uint32), []
     for i, (update, weight) in enumerate(zip(updates, weights, strict=True)):
-        about = info(sealed, f"run-1:{i}:{i}", str(i))
-        sent = mask(fixed(update, scale, most), public_key(PRIVATE), about)
+        about = seal_context(sealed, f"run-1:{i}:{i}", str(i))
+        sent = mask(to_fixed_point(update, scale, most), public_key(PRIVATE), about)
         assert spec(sent) == masked_spec(update)
         words, seal_ = np.asarray(sent[WORDS], np.uint32), sent[SEAL].tobytes()
         add_words(total, words, weight)
         members.append(Member(f"run-1:{i}:{i}", str(i), weight, seal_))
-    found = real(total - mask_sum(members, sealed, PRIVATE), updates[0], scale)
+    found = from_fixed_point(total - mask_sum(members, sealed, PRIVATE), updates[0], scale)
 
     # Then it is the weighted sum of the rounded values, exactly
     for name in updates[0]:
@@ -153,7 +153,7 @@ def test_no_sum_wraps_around_and_no_more_than_half_the_room_is_left(
 def test_a_value_without_room_is_refused_in_a_line(value: float) -> None:
     tensors = {"trainable/0": np.array([0.5, value])}
     with pytest.raises(UserError, match=r"trainable/0 has a value beyond .*max_value = 1: inc"):
-        fixed(tensors, 8.0, 1.0)
+        to_fixed_point(tensors, 8.0, 1.0)
 
 
 def test_a_third_site_changes_no_fixed_point_of_what_is_under_way() -> None:
@@ -179,8 +179,8 @@ def test_a_third_site_changes_no_fixed_point_of_what_is_under_way() -> None:
 
 def test_masks_of_two_updates_have_nothing_in_common() -> None:
     tensors = {"trainable/0": np.zeros(1000, np.float32)}
-    about = info(Sealed("run-1", 1000, 3, 16), "run-1:1:0", "0")
-    sent = [mask(fixed(tensors, 8.0, 1.0), GOLDEN["public"], about) for _ in range(2)]
+    about = seal_context(Sealed("run-1", 1000, 3, 16), "run-1:1:0", "0")
+    sent = [mask(to_fixed_point(tensors, 8.0, 1.0), GOLDEN["public"], about) for _ in range(2)]
     assert np.count_nonzero(sent[0][WORDS] == sent[1][WORDS]) < 3
     assert np.count_nonzero(sent[0][WORDS] == 0) < 3
 
@@ -252,7 +252,7 @@ def test_weights_set_no_update_apart_and_the_blur_is_below_one_weight(weight: in
     total = (alone + weight * rng.integers(-1000, 1000, size)).astype(np.uint32)
 
     # When the helper's answer is taken away
-    blurred = blur(size, PRIVATE, "one set", weight)
+    blurred = mask_sum_noise(size, PRIVATE, "one set", weight)
     remainders = (total - blurred).astype(np.int32).astype(np.int64) % weight
 
     # Then every remainder is as frequent as any other, and none is off by more than half a weight
@@ -262,5 +262,7 @@ def test_weights_set_no_update_apart_and_the_blur_is_below_one_weight(weight: in
     assert np.abs(counts - size / bins).max() < 6 * np.sqrt(size / bins)
     assert np.abs(blurred.astype(np.int32)).max() <= weight / 2
     # And another set has another blur, the same one the same
-    assert np.array_equal(blur(size, PRIVATE, "one set", weight), blurred)
-    assert weight == 1 or not np.array_equal(blur(size, PRIVATE, "other", weight), blurred)
+    assert np.array_equal(mask_sum_noise(size, PRIVATE, "one set", weight), blurred)
+    assert weight == 1 or not np.array_equal(
+        mask_sum_noise(size, PRIVATE, "other", weight), blurred
+    )

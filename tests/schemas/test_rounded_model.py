@@ -9,8 +9,8 @@ from hypothesis import strategies as st
 
 from fluffle.schemas import Experiment, GlobalModel, Plan, RunStamp, UserError, decode, encode
 from fluffle.schemas.tensors import DTYPES, spec, tensors_sha256
-from fluffle.schemas.weights.rounded_model import as_received, packed, saved_bytes
-from fluffle.schemas.wire.transfer_progress import Progress
+from fluffle.schemas.weights.rounded_model import as_received, pack_model, saved_bytes
+from fluffle.schemas.wire.transfer_progress import TransferProgress
 from fluffle.worker.services.turn_answers import payload_bytes
 
 
@@ -28,7 +28,7 @@ def model_in(bits):
 @pytest.mark.parametrize("bits", [8, 16])
 def test_clients_get_the_same_near_weights_on_every_way(bits):
     model = model_in(bits)
-    sent = decode(encode(packed(model)))
+    sent = decode(encode(pack_model(model)))
     received = as_received(sent).tensors
     assert tensors_sha256(received) == tensors_sha256(as_received(model).tensors)
     assert [*spec(received).items()] == [*spec(model.tensors).items()]
@@ -46,7 +46,7 @@ def test_an_outlier_leaves_distant_weights_precise():
 
 
 def test_tensors_that_do_not_fit_are_refused():
-    sent = packed(model_in(8))
+    sent = pack_model(model_in(8))
     for name in ("", "range/", "rounded_from/"):
         wrong = sent.tensors | {f"{name}trainable/float32": np.zeros((0, 2**31), np.uint8)}
         with pytest.raises(UserError, match="do not fit"):
@@ -56,11 +56,11 @@ def test_tensors_that_do_not_fit_are_refused():
 @settings(derandomize=True, max_examples=50, deadline=None)
 @given(st.integers() | st.text() | st.from_regex(r"uploading \d{1,3} \d+", fullmatch=True))
 def test_any_header_gives_a_possible_progress_or_none(header):
-    progress = Progress.of({"transfer": header})
+    progress = TransferProgress.of({"transfer": header})
     assert progress is None or (progress.percent <= 100 and len(str(progress)) < 50)
 
 
 @given(st.sampled_from(["downloading", "uploading"]), st.integers(0, 100), st.integers(0, 10**11))
 def test_a_progress_is_read_from_its_header(activity, percent, bytes_a_second):
-    progress = Progress(activity, percent, bytes_a_second)
-    assert Progress.of(progress.headers()) == progress
+    progress = TransferProgress(activity, percent, bytes_a_second)
+    assert TransferProgress.of(progress.headers()) == progress

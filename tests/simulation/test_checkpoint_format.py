@@ -15,7 +15,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from fluffle.aggregator.ledger.update_archive import Place
+from fluffle.aggregator.ledger.update_archive import ArchiveLocation
 from fluffle.simulation.checkpoint_format import NotPlain, read_value, write_value
 from fluffle.simulation.checkpoint_state import RECORDS
 
@@ -28,7 +28,7 @@ def again(value: Any) -> Any:
 
 def test_values_keep_their_types() -> None:
     numbers = [None, True, 2**70, -0.0, float("inf"), np.float32(0.1), "é\n"]
-    containers = [{("a", 1): {"b"}}, Counter(a=2), deque([0.1], 3), Place("s", 1, 2, "h")]
+    containers = [{("a", 1): {"b"}}, Counter(a=2), deque([0.1], 3), ArchiveLocation("s", 1, 2, "h")]
     assert repr(again([numbers, containers])) == repr([numbers, containers])
 
 

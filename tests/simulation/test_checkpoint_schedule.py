@@ -6,7 +6,7 @@ import time
 
 import pytest
 
-from fluffle.simulation.checkpoint_schedule import Schedule
+from fluffle.simulation.checkpoint_schedule import CheckpointSchedule
 from tests.simulation.stopping import experiment
 
 
@@ -19,7 +19,7 @@ def test_checkpoints_take_less_than_three_percent(
     now = 0.0
     monkeypatch.setattr(time, "monotonic", lambda: now)
     versions = round(hours * 3600)
-    schedule = Schedule(experiment(experiment={"versions": versions}), pauses=False)
+    schedule = CheckpointSchedule(experiment(experiment={"versions": versions}), pauses=False)
     saved = []
     for version in range(versions):
         now += 1

@@ -13,9 +13,9 @@ import pytest
 
 from fluffle.aggregator.ledger.reader import LedgerReader
 from fluffle.aggregator.verify import verify
-from fluffle.base.checkpoint_fields import saved
+from fluffle.base.checkpoint_fields import saved_fields
 from fluffle.simulation.checkpoint_format import names_of
-from fluffle.simulation.checkpoint_state import PARTS, RECORDS, layout, put_back, state_of
+from fluffle.simulation.checkpoint_state import PARTS, RECORDS, layout, restore_state, state_of
 from tests.simulation.stopping import Crash, experiment, record, start
 
 #: For each class, the attributes that no checkpoint needs: they follow from the experiment or the
@@ -32,7 +32,7 @@ NOT_SAVED = {
     "SimulatedDevices": "_devices",
     "DownloadSizes": "_newest",
     "Evaluations": "_events _log _next_timer _submit _trainings",
-    "Cadence": "_ended",
+    "EvaluationSchedule": "_ended",
     "Leader": """call_at outcome presence _ahead _ask_again_at _asked _clock _experiment
         _fetched_bytes _for_turns _hold_at_most _last _senders _sends_whole_models _withdrawn
         _observers _port _resumed_from _said_lack _said_loss _said_yardstick _task _traces
@@ -41,7 +41,7 @@ NOT_SAVED = {
     "Ledger": """durable epoch folder store _beside _cache _closed _db _entered _every_updates
         _has_rejected _new_states _older _on_locked _rejections _replica""",
     "Archive": "_durable _epoch _file _folder _segments _size",
-    "Coordinator": "experiment run plan plugins attendance roster",
+    "Coordinator": "experiment run plan plugins liveness roster",
     "RunState": "experiment strategy stamp plan is_masked",
     "ModelPublisher": "",
     "Attempts": "",
@@ -49,9 +49,9 @@ NOT_SAVED = {
     "EvaluationHandler": "site_means _strategy_listens",
     "RunEnd": "_is_shortened",
     "InitialVersion": "",
-    "VersionMaker": "_attendance",
-    "FailureHandler": "_attendance _site_means",
-    "UpdateHandler": "_attendance",
+    "VersionMaker": "_liveness",
+    "FailureHandler": "_liveness _site_means",
+    "UpdateHandler": "_liveness",
     "RunScheduler": "wait _min_updates _rules _trigger _uses_trigger",
     "Buffer": "expected _in_client_order _masked _quorum _strategy _summing _together",
     "ConcurrentTurns": """_names_site_states _concurrency _experiment _once_per_buffer _run
@@ -59,16 +59,16 @@ NOT_SAVED = {
     "CohortTurns": """_names_site_states _concurrency _experiment _once_per_buffer _run
         _sampling_key _selector""",
     "Roster": "",
-    "Patience": "_most _said",
+    "TurnTimeout": "_most _said",
     # A selection observes the ledger's versions again.
     "Selector": "_absent _admits_all _arrival _clients _duration _seed selection",
     "UpdateAdmission": """rules _any_extras _widens _takes_submodels _measures _compares_in_buffer
         _too_long""",
-    "Recent": "_table _sends _medians _scales",
-    "Pacing": "_allowance _experiment",
-    "Stopping": "_table",
+    "OutlierDetector": "_table _sends _medians _scales",
+    "StragglerWait": "_allowance _experiment",
+    "EarlyStopping": "_table",
     "Timers": "hold_s _experiment",
-    "Failures": "_tries",
+    "FailedTrainings": "_tries",
 }
 
 #: The names in the checkpoints of all releases. A release adds its ``layout()``.
@@ -204,12 +204,12 @@ def test_new_fields_of_records_have_defaults(kind: str) -> None:
 @pytest.mark.slow
 def test_a_part_reads_the_state_of_an_earlier_release() -> None:
     class Later:
-        SAVED = saved("kept", "added", _old="renamed", removed=None)
+        SAVED = saved_fields("kept", "added", _old="renamed", removed=None)
 
         def __init__(self) -> None:
             self.kept = self.added = self.renamed = 0
 
     part = Later()
-    put_back(part, {"kept": 1, "_old": 2, "removed": 3})
+    restore_state(part, {"kept": 1, "_old": 2, "removed": 3})
     assert vars(part) == {"kept": 1, "added": 0, "renamed": 2}
     assert state_of(part) == {"kept": 1, "added": 0, "_old": 2}

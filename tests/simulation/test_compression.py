@@ -65,7 +65,7 @@ SQUEEZED = [{"kind": "top_k", "share": 0.05}, {"kind": "quantise", "bits": 8}]
 @pytest.fixture(autouse=True)
 def softmax(tmp_path: Path) -> None:
     (tmp_path / "softmax.py").write_text(TASK)
-    tasks.use(f"{tmp_path / 'softmax.py'}:Softmax", None)
+    tasks.set_local_task(f"{tmp_path / 'softmax.py'}:Softmax", None)
 
 
 def simulate(folder: Path, slots: int = 2, **tables: Any) -> list[tuple[str, int]]:
@@ -178,7 +178,7 @@ def test_strategies_get_whole_deltas(tmp_path: Path, strategy: str) -> None:
 @pytest.mark.slow
 @pytest.mark.tensorflow
 def test_one_that_asks_clients_for_more_gets_them_too(tmp_path: Path) -> None:
-    tasks.use(None, None)  # the experiment names its task
+    tasks.set_local_task(None, None)  # the experiment names its task
     get_whole_deltas(tmp_path, "scaffold", task=DIGITS)
 
 

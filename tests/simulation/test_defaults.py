@@ -13,9 +13,9 @@ import pytest
 import fluffle as fl
 from fluffle.aggregator.ledger.checksum import SEAL
 from fluffle.aggregator.ledger.reader import LEDGER
-from fluffle.aggregator.ledger.resume_settings import as_begun, difference_of
+from fluffle.aggregator.ledger.resume_settings import difference_of, with_original_defaults
 from fluffle.aggregator.strategies.divergence_warnings import instability
-from fluffle.commands.status import of_folder
+from fluffle.commands.status import folder_status
 from fluffle.config.python_arguments import resolve
 from fluffle.monitor.terminal_display import print_summary
 from fluffle.report.page import write_report
@@ -161,7 +161,7 @@ def test_a_run_that_diverges_says_so_everywhere(tmp_path, caplog, capsys):
 
     print_summary(Console(width=1000), run.summary, folder)
     report = write_report([folder], tmp_path / "report").read_text()
-    for text in (capsys.readouterr().out, of_folder(folder)["warning"], report):
+    for text in (capsys.readouterr().out, folder_status(folder)["warning"], report):
         assert "is much worse than version" in text
         assert "aggregation.quorum" in text
         assert str(folder / "best.npz") in text
@@ -202,7 +202,7 @@ def test_runs_of_built_in_experiments_of_earlier_releases_continue(name, earlier
     stored = Experiment.stored(resolve(name, earlier).experiment.model_dump_json())
     given = resolve(name, settings).experiment
     assert difference_of(stored, given) is not None
-    assert difference_of(stored, as_begun(given, stored, is_earlier=True)) is None
+    assert difference_of(stored, with_original_defaults(given, stored, is_earlier=True)) is None
 
 
 #: A user's experiment with the name of a built-in one.

@@ -15,7 +15,7 @@ import pytest
 
 from fluffle.aggregator.ledger.reader import LedgerReader
 from fluffle.schemas import Experiment
-from fluffle.simulation.checkpoints import CHECKPOINT, Checkpoint, Unusable
+from fluffle.simulation.checkpoints import CHECKPOINT, Checkpoint, UnusableCheckpoint
 from fluffle.worker.services.client_state_store import ClientStates
 from tests.simulation.stopping import TABLES, TASK, Crash, experiment, record, start
 
@@ -145,7 +145,7 @@ def test_a_state_that_is_lost_or_changed_is_noticed(large: Path, content: bytes 
     path.unlink()
     if content:
         path.write_bytes(content)
-    with pytest.raises(Unusable, match="damaged"):
+    with pytest.raises(UnusableCheckpoint, match="damaged"):
         Checkpoint(large / "run")
 
 

@@ -14,7 +14,7 @@ from fluffle.aggregator.verify import replay, verify
 from fluffle.schemas import Experiment
 from fluffle.schemas.tables.aggregation import strategies
 from fluffle.simulation.virtual_run import VirtualRun
-from fluffle.worker.engines.trainer_reuse import Trainers
+from fluffle.worker.engines.trainer_reuse import TrainerPool
 from fluffle.worker.tasks import registry
 from tests.toy import write_toy
 
@@ -43,14 +43,14 @@ PARAMETERS: dict[str, dict[str, Any]] = {
 def test_it_learns_and_its_run_is_verified_and_replayed(name: str, tmp_path: Path) -> None:
     # Given a task in NumPy: what is tried here is the strategy
     task = write_toy(tmp_path / "toy").parent / "clouds.py:Clouds"
-    registry.use(str(task), None)
+    registry.set_local_task(str(task), None)
     learn(name, tmp_path / "run", "clouds.py:Clouds")
 
 
 @pytest.fixture(scope="module")
-def trainers() -> Trainers:
+def trainers() -> TrainerPool:
     """As in a sweep, strategies that ask the same of their clients share one compiled training."""
-    return Trainers()
+    return TrainerPool()
 
 
 @pytest.mark.nightly
@@ -58,7 +58,7 @@ def trainers() -> Trainers:
     "name",
     [pytest.param(name, marks=in_tensorflow) for name in strategies()],
 )
-def test_it_learns_digits_with_tensorflow(name: str, tmp_path: Path, trainers: Trainers) -> None:
+def test_it_learns_digits_with_tensorflow(name: str, tmp_path: Path, trainers: TrainerPool) -> None:
     learn(name, tmp_path, "digits-lr", trainers=trainers.of)
     trainers.end()
 

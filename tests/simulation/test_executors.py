@@ -13,7 +13,7 @@ import pytest
 
 from fluffle.executors.errors import Broken
 from fluffle.executors.factory import make_executor
-from fluffle.executors.pickling import Commons, pack
+from fluffle.executors.pickling import CallPickler, pack
 from fluffle.executors.shared_memory import SharedMemory
 
 
@@ -56,7 +56,9 @@ def test_shared_memory_is_on_no_disk_with_any_build_of_python(monkeypatch):
 
 def test_a_common_value_is_stored_once_and_dropped_with_its_last_use():
     stored, dropped = [], []
-    commons = Commons((Base,), lambda parcel: stored.append(parcel) or len(stored), dropped.append)
+    commons = CallPickler(
+        (Base,), lambda parcel: stored.append(parcel) or len(stored), dropped.append
+    )
     base = Base(1.0)
     parcels = [commons.pack((base, turn))[0] for turn in range(3)]
     assert len(stored) == 1

@@ -31,7 +31,7 @@ TABLES: dict[str, Any] = {
 
 
 def test_a_private_run_can_be_replayed_and_says_what_it_reveals(tmp_path: Path) -> None:
-    tasks.use(f"{write_toy(tmp_path / 'toy').parent}/clouds.py:Clouds", None)
+    tasks.set_local_task(f"{write_toy(tmp_path / 'toy').parent}/clouds.py:Clouds", None)
     given, folder = Experiment.model_validate(TABLES), tmp_path / "run"
     assert VirtualRun(RunContext(given, folder, run_id="run"), slots=2).run() == "finished"
     ledger = LedgerReader(folder)

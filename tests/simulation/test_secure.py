@@ -52,9 +52,9 @@ COHORT = {"mode": "cohort", "sampling_rate": 0.4, "over_selection": 1.3}
 @pytest.fixture(autouse=True)
 def pulls(tmp_path: Path) -> Iterator[None]:
     (tmp_path / "pulls.py").write_text(TASK)
-    tasks.use(f"{tmp_path / 'pulls.py'}:Pulls", None)
+    tasks.set_local_task(f"{tmp_path / 'pulls.py'}:Pulls", None)
     yield
-    tasks.use(None, None)
+    tasks.set_local_task(None, None)
 
 
 def simulate(folder: Path, secure: bool = True, **tables: Any) -> tuple[dict[str, Any], Tensors]:

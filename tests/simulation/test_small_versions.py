@@ -7,7 +7,7 @@ from rich.console import Console
 import fluffle as fl
 from fluffle.aggregator.coordinator.effects import MakeVersion, UpdateRecord
 from fluffle.aggregator.ledger.facts.version_sizes import version_sizes
-from fluffle.aggregator.ledger.view import opened
+from fluffle.aggregator.ledger.view import open_ledger
 from fluffle.aggregator.ledger.writer import Ledger
 from fluffle.monitor.terminal_display import print_summary
 from fluffle.report.page import write_report
@@ -51,7 +51,7 @@ def write_versions(folder, versions, **tables):
 
 
 def sizes_of(folder):
-    with opened(folder) as ledger:
+    with open_ledger(folder) as ledger:
         return version_sizes(ledger)
 
 

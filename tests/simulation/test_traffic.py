@@ -50,9 +50,9 @@ MODEL_BYTES = 200
 @pytest.fixture(autouse=True)
 def means(tmp_path: Path) -> Iterator[None]:
     (tmp_path / "means.py").write_text(TASK)
-    tasks.use(f"{tmp_path / 'means.py'}:Means", None)
+    tasks.set_local_task(f"{tmp_path / 'means.py'}:Means", None)
     yield
-    tasks.use(None, None)
+    tasks.set_local_task(None, None)
 
 
 def simulate(folder: Path, **tables: Any) -> tuple[dict[str, Any], Counter[str]]:
@@ -93,8 +93,8 @@ def test_late_updates_of_an_over_selected_cohort_are_traffic(tmp_path: Path) -> 
     assert each["late"] == pytest.approx(each["counted"], rel=0.02)
     assert summary["bytes_up"] == sum(t["bytes_up"] for t in traffic.values())
     # And so says what is scraped and what is reported, version by version
-    with view.opened(tmp_path) as ledger:
-        now = view.facts(ledger)
+    with view.open_ledger(tmp_path) as ledger:
+        now = view.read_run_facts(ledger)
     assert now.bytes_up == summary["bytes_up"]
     run = read_run(tmp_path, "run")
     after_the_last = summary["bytes_up"] + summary["bytes_down"] - run.versions.bytes[-1]

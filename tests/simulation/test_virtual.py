@@ -41,7 +41,7 @@ EVERYTHING: dict[str, Any] = {
 
 @pytest.fixture(autouse=True)
 def clouds(tmp_path: Path) -> None:
-    tasks.use(f"{write_toy(tmp_path / 'toy').parent}/{CLOUDS}", None)
+    tasks.set_local_task(f"{write_toy(tmp_path / 'toy').parent}/{CLOUDS}", None)
 
 
 def simulate(folder: Path, slots: int = 2, **tables: Any) -> VirtualRun:
@@ -204,7 +204,7 @@ def test_test_examples_are_measured_at_the_end_or_where_it_is_asked_for_always(
     test: str, tmp_path: Path
 ) -> None:
     # Given a run of three versions, each of which is evaluated
-    tasks.use(None, None)  # the experiment names its task
+    tasks.set_local_task(None, None)  # the experiment names its task
     simulate(
         tmp_path,
         experiment={"versions": 3},

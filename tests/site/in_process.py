@@ -2,21 +2,21 @@
 
 from __future__ import annotations
 
-from fluffle.site.training_process.launcher import Launches
+from fluffle.site.training_process.launcher import Launcher
 from fluffle.site.training_process.protocol import Failure, Load, Loaded, Open, SitePlan
-from fluffle.site.training_process.request_handlers import Computation
+from fluffle.site.training_process.request_handlers import RequestHandler
 
 
-class _WithTaskOfProcess(Computation):
+class _WithTaskOfProcess(RequestHandler):
     def ask(self, request, check=None):
         """Loading would set up the process for this site alone."""
         return Loaded() if isinstance(request, Load) else super().ask(request)
 
 
-def in_process(**arguments) -> Launches:
-    """arguments: those of ``Computation``."""
+def in_process(**arguments) -> Launcher:
+    """arguments: those of ``RequestHandler``."""
 
-    class InProcess(Launches):
+    class InProcess(Launcher):
         def start(self, *_):
             return _WithTaskOfProcess(**arguments)
 
@@ -25,7 +25,7 @@ def in_process(**arguments) -> Launches:
 
 def asking(plan, task):
     """Returns an ``Ask`` for a task of this process."""
-    computation = Computation(open_task=lambda _: task)
+    computation = RequestHandler(open_task=lambda _: task)
 
     def ask(request):
         reply = computation.ask(request)

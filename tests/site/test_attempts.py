@@ -13,7 +13,7 @@ import pytest
 from fluffle.aggregator.coordinator.version_attempts import ASK_AGAIN
 from fluffle.site.gate.gate import Gate
 from fluffle.site.policy.rules import SitePolicy
-from fluffle.site.service.service import ResidentService
+from fluffle.site.service.service import SiteService
 from fluffle.worker.tasks import registry
 from tests.aggregator.scripted_sites import SiteFederation
 
@@ -47,7 +47,7 @@ class Site:
         self.gate = Gate(federation.broker.worker(name, 0), SitePolicy.model_validate(POLICY))
         self._models: queue.Queue[Any] = queue.Queue()
         self._answers: queue.Queue[Any] = queue.Queue()
-        self._service = ResidentService(
+        self._service = SiteService(
             self.gate,
             name,
             on_model=lambda model, size: self._models.put((model.version, model.attempt)),
@@ -71,7 +71,7 @@ class Site:
 def test_only_the_missing_site_trains_for_a_further_attempt(tmp_path: Path) -> None:
     # Given a round that has the update of one site
     (tmp_path / "step.py").write_text(TASK)
-    registry.use(f"{tmp_path / 'step.py'}:Step", None)
+    registry.set_local_task(f"{tmp_path / 'step.py'}:Step", None)
     federation = SiteFederation(
         tmp_path / "run",
         ["fast", "slow"],

@@ -14,8 +14,8 @@ from fluffle.schemas import Evaluation, RunStamp
 from fluffle.schemas.wire.auc_bins import AucBins, pooled_auc
 from fluffle.site.gate.gate import Gate
 from fluffle.site.policy.rules import SitePolicy
-from fluffle.worker.metrics.binary_scores import Scores
-from fluffle.worker.metrics.predictions import of_classes, of_labels
+from fluffle.worker.metrics.binary_scores import ScoreCollector
+from fluffle.worker.metrics.predictions import class_predictions, label_predictions
 
 RUN = RunStamp(run_id="run", run_started=1, epoch=1)
 SHARING = {"evaluation": {"min_per_auc_bin": 10}}
@@ -85,11 +85,11 @@ def test_all_forms_of_outputs_give_the_same_log_odds() -> None:
     chances = 1 / (1 + np.exp(-odds))
     y = np.array([0, 1, 1])
     for batch in (
-        of_labels(odds, y, True),
-        of_labels(chances, y, False),
-        of_classes(np.c_[np.ones(3), 1 + odds], y, True),
-        of_classes(np.c_[1 - chances, chances], y, False),
+        label_predictions(odds, y, True),
+        label_predictions(chances, y, False),
+        class_predictions(np.c_[np.ones(3), 1 + odds], y, True),
+        class_predictions(np.c_[1 - chances, chances], y, False),
     ):
-        scores = Scores()
+        scores = ScoreCollector()
         scores.add(batch)
         assert np.array(scores.arrays()) == pytest.approx(np.array([odds, y]))

@@ -16,7 +16,7 @@ from fluffle import read_inputs
 from fluffle.broker.embedded import EmbeddedBroker
 from fluffle.config.experiment_file import experiment_of
 from fluffle.organiser.studies.proposals import study_of
-from fluffle.runner.initial_weights import scaled_as
+from fluffle.runner.initial_weights import with_model_scales
 from fluffle.schemas import GlobalModel, Plan, RunStamp, UserError
 from fluffle.schemas.codec import decode, encode
 from fluffle.schemas.metadata.column_mapping import TableMapping
@@ -24,9 +24,9 @@ from fluffle.schemas.tables.columns import encoding_of
 from fluffle.site.audit_log import AuditLog
 from fluffle.site.gate.gate import Gate
 from fluffle.site.policy.rules import SitePolicy
-from fluffle.site.service.service import ResidentService
-from fluffle.site.studies.store import Studies
-from fluffle.worker.files.study_columns.column_matching import fit_of
+from fluffle.site.service.service import SiteService
+from fluffle.site.studies.store import StudyStore
+from fluffle.worker.files.study_columns.column_matching import match_file
 from fluffle.worker.tasks import registry
 from fluffle.worker.tasks.task_hash_check import OtherTask
 from tests.docs import ROOT
@@ -58,17 +58,17 @@ def task_with(*columns):
 def proposed(code=CODE, purpose="To find fever.", columns=(HEAT, SEX, ILL)):
     Path("centre/logistic.py").write_text(code)
     Path("export.csv").write_text(EXPORT)
-    registry.forget()
+    registry.unload_tasks()
     study = study_of(experiment(task=task_with(*columns)), Path("centre"), purpose)
-    registry.forget()
+    registry.unload_tasks()
     Path("has-run").unlink(missing_ok=True)
-    Studies(Path("site")).keep(study, 10)
+    StudyStore(Path("site")).keep(study, 10)
     return study
 
 
 def fit(file="export.csv", mapping=MAPPING):
     columns = experiment(task=task_with(HEAT, SEX, ILL)).task.columns
-    return fit_of(Path(file), columns, TableMapping.model_validate(tomllib.loads(mapping)))
+    return match_file(Path(file), columns, TableMapping.model_validate(tomllib.loads(mapping)))
 
 
 def test_each_form_of_an_export_gives_the_clean_values():
@@ -105,13 +105,13 @@ def test_new_rows_of_an_export_get_the_inputs_of_training():
 
 def test_a_first_model_keeps_its_scales(caplog):
     new = experiment(task=task_with(HEAT, SEX, ILL))
-    assert scaled_as(Path("first.npz"), new).task == new.task
+    assert with_model_scales(Path("first.npz"), new).task == new.task
     assert "new means and deviations" in caplog.text
     Path("first.encoding.json").write_text(trained_encoding().as_json())
-    assert scaled_as(Path("first.npz"), new).task.columns[0].standardize == (37, 2)
+    assert with_model_scales(Path("first.npz"), new).task.columns[0].standardize == (37, 2)
     assert "another encoding" not in caplog.text
     swapped = experiment(task=task_with(HEAT, SEX | {"categories": ["m", "f"]}, ILL))
-    scaled_as(Path("first.npz"), swapped)
+    with_model_scales(Path("first.npz"), swapped)
     assert "another encoding" in caplog.text
 
 
@@ -138,7 +138,7 @@ def test_a_table_that_does_not_fit_cannot_be_approved(old, new, said):
     study = proposed()
     Path("site/mapping.toml").write_text(MAPPING.replace(old, new))
     assert said in refusal("site", "approve", "site", study.sha256, "--data", "export.csv")
-    assert not Studies(Path("site")).decisions()
+    assert not StudyStore(Path("site")).decisions()
     assert not Path("has-run").exists()
 
 
@@ -193,10 +193,10 @@ def test_an_approval_covers_one_scale_for_each_run_and_no_other_range():
 
     def heat_after_a_start(run_id, **changes):
         plan = run_of(study, run_id, task=task_with(HEAT | changes, SEX, ILL))
-        registry.use()
+        registry.set_local_task()
         with closing(AuditLog(Path("site/audit.jsonl"))) as log:
             gate = Gate(EmbeddedBroker().worker("lab-1", 0), SitePolicy(), log)
-            site = ResidentService(gate, "lab-1", studies=Studies(Path("site")))._site
+            site = SiteService(gate, "lab-1", studies=StudyStore(Path("site")))._site
             site.choose_task(plan)
             with closing(site.task):
                 site.task.open(plan)

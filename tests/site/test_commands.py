@@ -23,13 +23,13 @@ import yaml
 from filelock import FileLock
 from typer.testing import CliRunner
 
-from fluffle.broker.rabbitmq.amqp.broker_url import completed
+from fluffle.broker.rabbitmq.amqp.broker_url import add_url_parameters
 from fluffle.commands.app import app
 from fluffle.doctor.rabbitmq import find_settings
 from fluffle.schemas import UserError
 from fluffle.site.audit_log import AuditLog
 from fluffle.site.setup.folder import Invitation, SiteFolder
-from fluffle.site.setup.process_lock import running
+from fluffle.site.setup.process_lock import hold_site_lock
 from fluffle.worker.tasks import registry as tasks
 
 TASK = """
@@ -76,7 +76,7 @@ def folder(tmp_path: Path) -> Iterator[Path]:
     settings = settings.replace('task = ""', f'task = "{tmp_path / "means.py"}:Means"')
     (folder / "site.toml").write_text(settings.replace('data = ""', f'data = "{data}"'))
     yield folder
-    tasks.use(None, None)
+    tasks.set_local_task(None, None)
 
 
 def test_an_invitation_is_for_one_alone_whatever_lay_there(tmp_path: Path) -> None:
@@ -211,7 +211,10 @@ def test_a_key_that_cannot_be_kept_is_one_line(folder: Path) -> None:
 
 
 def test_a_site_cannot_join_twice_from_one_folder(folder: Path) -> None:
-    with running(SiteFolder.read(folder)), pytest.raises(UserError, match="has already joined"):
+    with (
+        hold_site_lock(SiteFolder.read(folder)),
+        pytest.raises(UserError, match="has already joined"),
+    ):
         CliRunner().invoke(app, ["site", "join", str(folder)], catch_exceptions=False)
 
 
@@ -280,7 +283,7 @@ def test_the_api_of_a_broker_with_an_authority_of_its_own_is_believed_by_the_sam
             CliRunner().invoke(app, [str(word) for word in invite], catch_exceptions=False)
         # And the doctor uses the file for the API, too
         url, api = "amqps://admin:word@localhost/", invite[-1]
-        believed = find_settings(completed(url, tmp_path / "ca.pem"), "fluffle", str(api))
+        believed = find_settings(add_url_parameters(url, tmp_path / "ca.pem"), "fluffle", str(api))
         assert believed.facts == {"seen": True, "dangers": []}
         doubted = find_settings(url, "fluffle", str(api))
         assert "with --tls-ca" in doubted.found

@@ -10,7 +10,7 @@ import pytest
 from fluffle.schemas.study.proposals import Study
 from fluffle.site.setup.folder import SiteFolder
 from fluffle.site.setup.service_files import WRITERS
-from fluffle.site.studies.store import Studies
+from fluffle.site.studies.store import StudyStore
 from tests.site.test_commands import says
 from tests.site.test_studies import approve, proposed, refusal, tasks  # noqa: F401
 
@@ -29,7 +29,7 @@ def study(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> St
 
 
 def stored() -> str:
-    return Studies(Path("site")).decisions()[-1].data
+    return StudyStore(Path("site")).decisions()[-1].data
 
 
 @pytest.mark.parametrize(
@@ -70,7 +70,7 @@ def test_data_that_the_container_lacks_are_refused_until_it_has_them(study: Stud
 def test_the_host_can_try_the_study_but_does_not_judge_the_containers_packages(
     study: Study,
 ) -> None:
-    Studies(Path("site")).keep(study, packages=("ward-tools",))
+    StudyStore(Path("site")).keep(study, packages=("ward-tools",))
     shown = says("site", "studies", "site", study.sha256)
     assert f"docker compose run --rm site site studies /site {study.sha256[:12]}" in shown
     assert "not installed" not in shown

@@ -9,9 +9,9 @@ import pytest
 
 from fluffle.organiser.studies.proposals import study_of
 from fluffle.schemas import Experiment, Plan, UserError
-from fluffle.site.policy.description import what_leaves
+from fluffle.site.policy.description import disclosure_lines
 from fluffle.site.policy.rules import SitePolicy
-from fluffle.site.studies.store import Studies
+from fluffle.site.studies.store import StudyStore
 from tests.integration.processes import Started
 from tests.integration.three_sites import TASKS, TRAINING
 from tests.site.test_commands import says
@@ -70,7 +70,7 @@ def test_only_an_approval_of_scaffold_covers_it(code: Path) -> None:
 def test_a_policy_says_what_it_does(rules: dict[str, Any], leaves: bool) -> None:
     policy = SitePolicy.model_validate(rules)
     assert ("control variate" in policy.objection_to(PLAN)) != leaves
-    assert any("control variate" in line for line in what_leaves(policy)) == leaves
+    assert any("control variate" in line for line in disclosure_lines(policy)) == leaves
 
 
 @pytest.mark.nightly
@@ -81,7 +81,7 @@ def test_the_review_and_the_check_show_the_variate(code: Path) -> None:
     (site / "site.toml").write_text('name = "site-1"\nbroker = "amqp://localhost"\n')
     (site / "policy.toml").touch()
     study = study_of(experiment(), code, "Why")
-    Studies(site).keep(study)
+    StudyStore(site).keep(study)
     assert "control variate leaves" in says("site", "studies", site, study.sha256)
     says("site", "approve", site, study.sha256, "--data", site)
     words = ["site", "check", "--offline", str(site), "--study", study.sha256]

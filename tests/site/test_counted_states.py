@@ -9,16 +9,16 @@ from typing import Any
 
 import pytest
 
-from fluffle.aggregator.ledger.view import opened
+from fluffle.aggregator.ledger.view import open_ledger
 from fluffle.base.errors import UserError
 from fluffle.broker.embedded import EmbeddedBroker
 from fluffle.schemas import Plan
 from fluffle.schemas.decoded_headers import ModelHeaders
-from fluffle.schemas.messages import order
+from fluffle.schemas.messages import model_order
 from fluffle.site.audit_log import AuditLog
 from fluffle.site.gate.gate import Gate
 from fluffle.site.policy.rules import SitePolicy
-from fluffle.site.service.service import ResidentService
+from fluffle.site.service.service import SiteService
 from fluffle.worker.engines.registry import make_tried_trainer
 from fluffle.worker.services.client_state_store import ClientStates
 from fluffle.worker.services.model_receiver import ReceivedModel
@@ -38,14 +38,14 @@ class World:
         self.folder = folder
         (folder / "tasks.py").write_text(TASKS)
         (folder / SITES[1]).mkdir()
-        registry.use(f"{folder}/tasks.py:{task}", folder / SITES[1])
+        registry.set_local_task(f"{folder}/tasks.py:{task}", folder / SITES[1])
         is_keras = task == "Layers"
         first = {"trainable/0" if is_keras else "trainable/w": FIRST}
         tables["training"] = {**TRAINING, "batch_size": 5} if is_keras else {}
         self.run = SiteFederation(folder / "run", SITES, first, mode=mode, **tables)
         self.rng = random.Random(1)
         self.logs = {site: AuditLog(folder / f"{site}.jsonl") for site in SITES}
-        self.sites: dict[str, ResidentService] = {}
+        self.sites: dict[str, SiteService] = {}
         self._trainer: LocalTrainer | None = None
         for site in SITES:
             self.restart(site)
@@ -57,7 +57,7 @@ class World:
     def restart(self, site: str, **policy: Any) -> None:
         """With a new secret, a repeated training has another result, as it may have on a GPU."""
         port = self.run.broker.worker(site, 0)
-        self.sites[site] = ResidentService(
+        self.sites[site] = SiteService(
             Gate(port, SitePolicy.model_validate(policy), self.logs[site]),
             site,
             states=ClientStates(self.folder / "states", memory_bytes=0),
@@ -85,12 +85,14 @@ class World:
         run.start()
         self.rounds(count)
         self.step(*SITES)
-        before = order(run.port.latest_model().headers)
+        before = model_order(run.port.latest_model().headers)
         run.die()
         run.folder = self.folder / "backup"
         run.broker = EmbeddedBroker(lambda: run.now)
         run.start()
-        assert order(run.port.latest_model().headers) > before, "running sites would ignore it"
+        assert model_order(run.port.latest_model().headers) > before, (
+            "running sites would ignore it"
+        )
         for site, service in self.sites.items():
             service._gate._port = run.broker.worker(site, 0)
 
@@ -120,7 +122,7 @@ def test_scaffold_survives_crashes_and_rejections_in_any_order(tmp_path: Path, m
                 world.step(site)
     run.settle()
     run.wait(60)
-    with opened(run.folder) as ledger:
+    with open_ledger(run.folder) as ledger:
         assert min(ledger.latest_version(), int(ledger.meta["duplicates"])) > 3
         assert ledger.count("rejections")
         assert not ledger.count("failures")
@@ -203,7 +205,7 @@ def test_a_slow_site_does_not_train_from_a_state_that_it_has_replaced(tmp_path: 
     for _ in range(10):  # each version is made while one update waits in the queue
         world.rounds(1)
     assert world.run.coordinator.version >= 10
-    with opened(world.run.folder) as ledger:
+    with open_ledger(world.run.folder) as ledger:
         assert not ledger.count("rejections")
 
 
@@ -232,11 +234,11 @@ class Failing(Arrays):
         raise MemoryError("patient 4711")
 """
     (tmp_path / "failing.py").write_text(TASKS + failing)
-    registry.use(f"{tmp_path}/failing.py:Failing", tmp_path / SITES[1])
+    registry.set_local_task(f"{tmp_path}/failing.py:Failing", tmp_path / SITES[1])
     world.restart("site-0")
     with pytest.raises(UserError, match="patient 4711"):
         world.step("site-0")
     world.run.settle()
-    with opened(world.run.folder) as ledger:
+    with open_ledger(world.run.folder) as ledger:
         ((reason,),) = ledger.query("SELECT reason FROM failures")
     assert reason == "MemoryError at the site; the site's log has the details"

@@ -17,7 +17,7 @@ from fluffle.schemas.wire.auc_bins import pooled_auc
 from fluffle.schemas.wire.headers import TAKES_SITE_METRICS
 from fluffle.site.gate.gate import Gate
 from fluffle.site.policy.rules import SitePolicy
-from fluffle.site.service.service import ResidentService
+from fluffle.site.service.service import SiteService
 from fluffle.worker.tasks import registry as tasks
 
 TASK = """
@@ -67,12 +67,12 @@ def site(tmp_path: Path) -> Iterator[Path]:
     (tmp_path / "risk.py").write_text(TASK)
     np.savez(tmp_path / "patients.npz", x=X, y=Y)
     yield tmp_path
-    tasks.use(None, None)
+    tasks.set_local_task(None, None)
 
 
 def serve(site: Path, policy: dict[str, Any], task: str = "Risk") -> list[Envelope]:
     """Train once, and get the last version. Returns the site's messages."""
-    tasks.use(f"{site / 'risk.py'}:{task}", site)
+    tasks.set_local_task(f"{site / 'risk.py'}:{task}", site)
     tables = {
         "task": {"name": f"risk.py:{task}", "clients": 0},
         "participation": {"residents": ["lab"], "identity": "none"},
@@ -92,7 +92,7 @@ def serve(site: Path, policy: dict[str, Any], task: str = "Risk") -> list[Envelo
 
     publish(0)
     gate = Gate(broker.worker("lab", 0), SitePolicy.model_validate(policy))
-    ResidentService(gate, "lab", models_folder=site, on_turn=lambda _: publish(VERSIONS)).run()
+    SiteService(gate, "lab", models_folder=site, on_turn=lambda _: publish(VERSIONS)).run()
     sent = [delivery.envelope for delivery in iter(lambda: leader.receive(0), None)]
     # How often the site says that it is at work depends on the machine's speed.
     return [one for one in sent if getattr(one.message(), "kind", "") != "training"]

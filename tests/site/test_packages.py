@@ -12,7 +12,7 @@ from fluffle.broker import Envelope
 from fluffle.broker.rabbitmq.amqp import message_properties
 from fluffle.organiser.studies.proposals import packages_to_name
 from fluffle.schemas.study.proposals import Proposal
-from fluffle.site.studies.store import Studies
+from fluffle.site.studies.store import StudyStore
 from tests.site.test_commands import says
 from tests.site.test_studies import proposed, tasks  # noqa: F401
 
@@ -71,7 +71,7 @@ def test_a_site_sees_what_it_lacks_before_it_approves() -> None:
     study = proposed()
     assert "packages" not in says("site", "studies", "site", study.sha256)
     packages = ("numpy>=1", "pika<1", "ward-tools", "x; python_version < '3'", "\x1b[2J")
-    Studies(Path("site")).keep(study, packages=packages)
+    StudyStore(Path("site")).keep(study, packages=packages)
     shown = says("site", "studies", "site", study.sha256)
     assert "numpy>=1: ok" in shown
     assert f"pika<1: {version('pika')} is installed" in shown
@@ -80,6 +80,6 @@ def test_a_site_sees_what_it_lacks_before_it_approves() -> None:
     approved = says("site", "approve", "site", study.sha256, "--data", "data")
     assert "The site lacks pika<1, ward-tools, \\x1b[2J." in approved
     # A corrected list needs no new approval
-    Studies(Path("site")).keep(study, packages=("numpy",))
-    (kept,) = Studies(Path("site")).all()
+    StudyStore(Path("site")).keep(study, packages=("numpy",))
+    (kept,) = StudyStore(Path("site")).all()
     assert (kept.state, kept.packages) == ("approved", ("numpy",))

@@ -15,8 +15,8 @@ from fluffle.schemas.study.assessment import Assessment, Findings
 from fluffle.site.audit_log import AuditLog
 from fluffle.site.page.endpoints import Question, answer
 from fluffle.site.page.server import SiteServer
-from fluffle.site.studies.store import Studies
-from fluffle.site.studies.withheld_errors import Failures
+from fluffle.site.studies.store import StudyStore
+from fluffle.site.studies.withheld_errors import WithheldErrors
 from tests.browser import chromium
 from tests.integration.processes import wait_until
 from tests.scans import IMAGE, MASK, PATIENT, write_site
@@ -39,7 +39,9 @@ def page(tasks):
 
 
 def decisions():
-    return [(one.study, one.state, one.by.split()[0]) for one in Studies(Path("site")).decisions()]
+    return [
+        (one.study, one.state, one.by.split()[0]) for one in StudyStore(Path("site")).decisions()
+    ]
 
 
 def test_a_decision_needs_the_secret_the_host_the_origin_the_hash_and_a_name(page):
@@ -96,11 +98,11 @@ def test_a_person_decides_about_the_study_that_was_shown(page, tmp_path):
         ada.decides("Reject", "Bo")
         ada.sees("rejected by Bo")
         # The site only validates a third study, with the data of the first, and that fails
-        studies = Studies(Path("site"))
+        studies = StudyStore(Path("site"))
         third = study.model_copy(update={"purpose": "The third."})
         studies.keep(third, 0, evaluations=6)
         Path("site/mapping.toml").unlink()
-        Failures(studies).keep(third.sha256, "run", "assessment", ValueError(MARKUP))
+        WithheldErrors(studies).keep(third.sha256, "run", "assessment", ValueError(MARKUP))
         ada.sees("The third.")
         ada.clicks("The third.")
         ada.sees("role: only validates")

@@ -32,19 +32,19 @@ from fluffle.schemas import (
     encode,
     transforms,
 )
-from fluffle.schemas.secure_masks import Member, Sealed, mask_sum, public_key, real
+from fluffle.schemas.secure_masks import Member, Sealed, from_fixed_point, mask_sum, public_key
 from fluffle.schemas.study.letters import Letter
 from fluffle.schemas.study.statistics import Statistics
 from fluffle.schemas.tables.update_steps import Clip, Custom, Noise
-from fluffle.schemas.wire.stall_header import Stillness
+from fluffle.schemas.wire.stall_header import StallReport
 from fluffle.site import audit_log
 from fluffle.site.audit_log import AuditLog
 from fluffle.site.gate.budgets import DAY_S, HOUR_S
 from fluffle.site.gate.gate import Gate
 from fluffle.site.policy.reloading import PolicyFile
 from fluffle.site.policy.rules import SitePolicy
-from fluffle.site.service.progress_reports import Reports
-from fluffle.worker.training.progress import Stretch, begin
+from fluffle.site.service.progress_reports import ProgressReporter
+from fluffle.worker.training.progress import WorkPhase, begin_phase
 
 RUN = RunStamp(run_id="run", run_started=1, epoch=1)
 STEPS = [{"kind": "clip", "norm": 1.0}, {"kind": "noise", "std": 2.0}]
@@ -139,10 +139,10 @@ def test_the_reports_of_one_training_have_one_line_in_the_log(
     )  # the download begins before
     monkeypatch.setattr("fluffle.site.service.progress_reports.OFTEN_S", 0.001)
     site = Site(tmp_path)
-    with Reports(site.gate, "lab", threading.Event(), lambda: None).during(RUN, 0):
-        begin(Stretch.DOWNLOAD)
+    with ProgressReporter(site.gate, "lab", threading.Event(), lambda: None).during(RUN, 0):
+        begin_phase(WorkPhase.DOWNLOAD)
         assert site.leader.receive(1.1) is None
-        begin(Stretch.TRAINING)
+        begin_phase(WorkPhase.TRAINING)
         events = [site.leader.receive(20.0).envelope.message() for _ in range(3)]
     assert {(event.kind, event.client) for event in events} == {("training", "lab")}
     assert [entry["what"] for entry in audit_log.read(site.path)] == ["begin", "event"]
@@ -245,7 +245,7 @@ def test_an_update_is_judged_before_it_is_masked_and_leaves_masked(tmp_path: Pat
     secure = plan(secure={}).secure
     assert secure is not None
     like = {"trainable/0": np.zeros(4)}
-    assert real(words, like, secure.scale)["trainable/0"].tolist() == [0.5, 0, 0, 0]
+    assert from_fixed_point(words, like, secure.scale)["trainable/0"].tolist() == [0.5, 0, 0, 0]
     # And a run that masks for another helper, or for none, or wants a signature, is refused
     for other, why in (
         (plan(STEPS[0], secure={"helper_key": "0" * 64}), "but this site accepts only"),
@@ -449,7 +449,7 @@ def test_nothing_leaves_until_a_broken_policy_is_repaired(policy_file: Path) -> 
 
 def test_no_report_leaves_before_a_changed_policy_is_read(policy_file: Path) -> None:
     site = site_with(policy_file)
-    report = (Event(run=RUN, kind="training", worker="lab"), *[Stillness(0, False)] * 2, True)
+    report = (Event(run=RUN, kind="training", worker="lab"), *[StallReport(0, False)] * 2, True)
     assert site.gate.report(*report)
     policy_file.write_text("traffic.bytes_a_day = 1")
     assert not site.gate.report(*report)

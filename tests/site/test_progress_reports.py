@@ -11,10 +11,10 @@ from typing import Any
 
 import pytest
 
-from fluffle.base.signals import stopping, stopping_at_once
+from fluffle.base.signals import stop_from_thread, stop_on_signal
 from fluffle.broker import Envelope
 from fluffle.schemas import Event
-from fluffle.schemas.wire.stall_header import Stillness
+from fluffle.schemas.wire.stall_header import StallReport
 from fluffle.site import audit_log
 from fluffle.worker.tasks import registry as tasks
 from tests.site.test_policy import RUN, Site
@@ -48,7 +48,7 @@ def hanging(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
         monkeypatch.setattr(f"fluffle.site.service.progress_reports.{pause}", 0.01)
     (tmp_path / "site_task.py").write_text(TASK)
     (tmp_path / "hang").touch()
-    tasks.use(f"{tmp_path / 'site_task.py'}:Site", tmp_path)
+    tasks.set_local_task(f"{tmp_path / 'site_task.py'}:Site", tmp_path)
     site = Scripted()
     abandoned = threading.Event()
     site.start(abandon=abandoned.set, launches=None)
@@ -60,7 +60,7 @@ def hanging(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
     (tmp_path / "hang").unlink(missing_ok=True)
     site.service.stop()
     site.thread.join()
-    tasks.use(None, None)
+    tasks.set_local_task(None, None)
 
 
 def until(site: Scripted, kind: str) -> list[Envelope]:
@@ -76,7 +76,7 @@ def test_a_site_that_is_stopped_sends_its_update_and_then_leaves(
 ) -> None:
     site, abandoned = hanging
     site.service.stop()
-    assert Stillness.of(until(site, "training")[-1].headers) is not None
+    assert StallReport.of(until(site, "training")[-1].headers) is not None
     (tmp_path / "hang").unlink()
     site.thread.join()
     assert [answer.examples for answer in site.sent] == [9]
@@ -101,19 +101,21 @@ def test_a_hung_site_says_where_it_stands_and_leaves_when_it_is_stopped(
     assert not any("site_task" in f"{one.headers} {one.message()}" for one in arrived)
 
 
-@pytest.mark.parametrize(("policy", "told"), [({}, Stillness(5, True)), (PRIVATE, Stillness(60))])
+@pytest.mark.parametrize(
+    ("policy", "told"), [({}, StallReport(5, True)), (PRIVATE, StallReport(60))]
+)
 def test_with_a_privacy_budget_a_report_tells_nothing_about_the_computation(
-    tmp_path: Path, policy: dict[str, Any], told: Stillness
+    tmp_path: Path, policy: dict[str, Any], told: StallReport
 ) -> None:
     site = Site(tmp_path, policy)
     event = Event(run=RUN, kind="training", worker="lab", client="lab")
-    assert site.gate.report(event, Stillness(5, True), Stillness(60), is_logged=False)
-    assert Stillness.of(site.leader.receive(60).envelope.headers) == told
+    assert site.gate.report(event, StallReport(5, True), StallReport(60), is_logged=False)
+    assert StallReport.of(site.leader.receive(60).envelope.headers) == told
     assert [*audit_log.read(site.path)][-1]["tells_pauses"] == (not policy)
 
 
 def test_a_signal_is_heard_without_the_main_thread() -> None:
     heard = threading.Event()
-    with stopping(lambda: None), stopping_at_once(heard.set):
+    with stop_on_signal(lambda: None), stop_from_thread(heard.set):
         os.kill(os.getpid(), signal.SIGTERM)
         assert heard.wait(60)

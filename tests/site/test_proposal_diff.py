@@ -11,7 +11,7 @@ from fluffle.schemas.study.allowed_variation import Variation
 from fluffle.schemas.study.proposals import State, Study
 from fluffle.site.studies.proposal_diff import with_changes
 from fluffle.site.studies.review import Review
-from fluffle.site.studies.store import Decision, KeptStudy
+from fluffle.site.studies.store import Decision, StoredStudy
 
 CLIP = '[{kind = "clip", norm = 1.0}]'
 #: For each field of a proposal: another value, and what a person then reads.
@@ -30,13 +30,13 @@ OTHER = {
 NOT_COMPARED = {"name", "study", "sha256", "received_at", "decision", "is_retracted"}
 
 
-def kept(files: dict[str, str], state: State = "waiting", name: str = "ward") -> KeptStudy:
+def kept(files: dict[str, str], state: State = "waiting", name: str = "ward") -> StoredStudy:
     study = Study(name=name, purpose="To try.", task="t.py:T", files=files, settings={})
     decision = Decision(study=study.sha256, state=state, decided_at=0.0, by="ann")
-    return KeptStudy(study.sha256, study, 0.0, None if state == "waiting" else decision)
+    return StoredStudy(study.sha256, study, 0.0, None if state == "waiting" else decision)
 
 
-def changes(new: KeptStudy, *others: KeptStudy) -> list[str]:
+def changes(new: StoredStudy, *others: StoredStudy) -> list[str]:
     parts = with_changes(Review({}, {}, {}), new, [*others, new]).parts
     return [line for lines in parts.values() for line in lines]
 
@@ -52,7 +52,7 @@ def test_only_an_approved_study_of_the_same_name_is_compared() -> None:
     assert changes(kept({"t.py": "a = 3"}), *others) == []
 
 
-def changed(state: State = "waiting", **values: Any) -> KeptStudy:
+def changed(state: State = "waiting", **values: Any) -> StoredStudy:
     usual = kept({"t.py": ""}, state)
     of_study = {name: values.pop(name) for name in values.keys() & Study.model_fields}
     return replace(usual, study=usual.study.model_copy(update=of_study), **values)
@@ -60,7 +60,7 @@ def changed(state: State = "waiting", **values: Any) -> KeptStudy:
 
 def test_every_field_is_compared() -> None:
     assert changes(changed(), changed("approved")) == ["none"]
-    for name in {*Study.model_fields, *(one.name for one in fields(KeptStudy))} - NOT_COMPARED:
+    for name in {*Study.model_fields, *(one.name for one in fields(StoredStudy))} - NOT_COMPARED:
         value, text = OTHER[name]
         assert text in str(changes(changed(**{name: value}), changed("approved")))
 

@@ -9,12 +9,12 @@ import pytest
 
 from fluffle.broker.embedded import EmbeddedBroker
 from fluffle.schemas import UserError
-from fluffle.schemas.study.proposals import Proposal, Retraction, Standings
+from fluffle.schemas.study.proposals import Proposal, Retraction, StudyStatuses
 from fluffle.site.audit_log import AuditLog
 from fluffle.site.gate.gate import Gate
 from fluffle.site.policy.rules import SitePolicy
-from fluffle.site.service.proposal_handler import MAX_WAITING, StudyDesk
-from fluffle.site.studies.store import MAX_RETRACTED, Studies
+from fluffle.site.service.proposal_handler import MAX_WAITING, ProposalHandler
+from fluffle.site.studies.store import MAX_RETRACTED, StudyStore
 from tests.site.test_commands import says
 from tests.site.test_policy import Outbox
 from tests.site.test_studies import approve, proposed, refusal
@@ -26,23 +26,25 @@ pytestmark = pytest.mark.slow
 def test_a_retracted_study_is_closed_until_it_is_proposed_again(tasks):
     base = proposed()
     approve(base)
-    studies = Studies(Path("site"))
+    studies = StudyStore(Path("site"))
     many = [base.model_copy(update={"purpose": str(number)}) for number in range(MAX_WAITING)]
     first = many[0]
     letters = Outbox()
     with closing(AuditLog(Path("site/audit.jsonl"))) as log:
         gate = Gate(EmbeddedBroker().worker("lab-1", 0), SitePolicy(), log, letterbox=letters)
-        desk = StudyDesk(gate, studies, "lab-1")
+        proposal_handler = ProposalHandler(gate, studies, "lab-1")
 
         def propose(study, trainings=5):
-            desk.receive(Proposal(study=study, sites=("lab-1",), sent_at=1.0, trainings=trainings))
+            proposal_handler.receive(
+                Proposal(study=study, sites=("lab-1",), sent_at=1.0, trainings=trainings)
+            )
             return next(one for one in studies.all() if one.study == study)
 
         def retract(*some):
             for study in some:
-                desk.retract(Retraction(study=study.sha256, sent_at=2.0))
-            desk.catch_up()
-            return Standings.of(letters[-1])
+                proposal_handler.retract(Retraction(study=study.sha256, sent_at=2.0))
+            proposal_handler.catch_up()
+            return StudyStatuses.of(letters[-1])
 
         read_before = propose(first)
         for study in many[1:]:

@@ -9,7 +9,7 @@ import pytest
 
 from fluffle.schemas.study.allowed_variation import Variation
 from fluffle.site.studies.protection_text import protection_lines
-from fluffle.site.studies.store import Studies
+from fluffle.site.studies.store import StudyStore
 from tests.docs import ROOT
 from tests.site.test_columns import MAPPING, proposed
 from tests.site.test_commands import says
@@ -49,7 +49,7 @@ def test_a_study_with_folds_is_read_approved_like_the_last_and_checked(tasks, as
         "training.batch_size": Variation(between=(8.0, 16.0)),
     }
     study = earlier.model_copy(update={"settings": settings, "varies": varies})
-    studies = Studies(Path("site"))
+    studies = StudyStore(Path("site"))
     studies.keep(study, asked, evaluations=4)
     like = f"--like {earlier.sha256[:12]}"
 

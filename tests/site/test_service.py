@@ -29,9 +29,9 @@ from fluffle.schemas import (
     UserError,
 )
 from fluffle.schemas.codec import unpack
-from fluffle.schemas.messages import order, resident_update_id
+from fluffle.schemas.messages import model_order, site_update_id
 from fluffle.site.gate.gate import Gate
-from fluffle.site.service.service import _SECRET, ResidentService
+from fluffle.site.service.service import _SECRET, SiteService
 from fluffle.site.service.state_machine import TIMEOUTS_S
 from fluffle.site.service.training import seed_for
 from fluffle.worker.services.client_state_store import ClientStates
@@ -80,9 +80,9 @@ def site(tmp_path: Path) -> Iterator[Path]:
     arrays = {"train": x[:40], "train_y": y[:40], "test": x[40:], "test_y": y[40:]}
     np.savez(folder / "data.npz", **arrays)
     (folder / "site_task.py").write_text(TASK)
-    tasks.use(f"{folder / 'site_task.py'}:Site", folder / "data.npz")
+    tasks.set_local_task(f"{folder / 'site_task.py'}:Site", folder / "data.npz")
     yield folder
-    tasks.use(None, None)
+    tasks.set_local_task(None, None)
 
 
 def experiment(**tables: Any) -> Experiment:
@@ -118,7 +118,7 @@ class Scripted:
         """A real child imports Keras again, so only tests with ``launches=None`` have one."""
         more.setdefault("launches", in_process())
         self.heard: list[int] = []
-        self.service = ResidentService(
+        self.service = SiteService(
             *(Gate(self.port), "lab-3"),
             stay=stay,
             **more,
@@ -174,7 +174,7 @@ def test_a_site_and_an_aggregator_without_a_single_turn(
     # Given a run of residents alone, and one of them
     broker = EmbeddedBroker()
     tables = experiment(experiment={"versions": 4}, aggregation={"quorum": 1})
-    resident = ResidentService(Gate(broker.worker("lab-3", 0)), "lab-3")
+    resident = SiteService(Gate(broker.worker("lab-3", 0)), "lab-3")
     thread = threading.Thread(target=resident.run)
     thread.start()
     # When it is led to its end
@@ -211,11 +211,11 @@ def test_a_site_is_told_that_its_updates_come_too_late_to_count(
         """While the other one trains version 0, it makes version 1."""
         if model.version == 0:
             base = {"client": "clinic-2", "turn": 1, "base_version": 0, "worker": "clinic-2"}
-            name = resident_update_id("run", "clinic-2", 0, 0)
+            name = site_update_id("run", "clinic-2", 0, 0)
             rest = {"sends": "delta", "examples": 9, "tensors": WEIGHTS}
             update = ClientUpdate(run=model.run, update_id=name, **base, **rest)
             faster.submit(Envelope.of(update))
-            assert faster.wait_model(order(model.headers()), 60)
+            assert faster.wait_model(model_order(model.headers()), 60)
 
     def linger(answer: Any) -> None:
         """The next version arrives before the slower one goes on: it has this very update."""
@@ -223,7 +223,7 @@ def test_a_site_is_told_that_its_updates_come_too_late_to_count(
             assert port.wait_model((answer.run.run_started, answer.run.epoch, 1, 99), 60)
 
     port = broker.worker("lab-3", 0)
-    slow = ResidentService(Gate(port), "lab-3", on_model=overtake, on_turn=linger)
+    slow = SiteService(Gate(port), "lab-3", on_model=overtake, on_turn=linger)
     thread = threading.Thread(target=slow.run)
     thread.start()
     lead = AggregatorService(
@@ -273,7 +273,7 @@ def test_it_trains_once_for_each_version_and_attempt(site: Path) -> None:
         assert (update.client, update.base_version, update.turn) == ("lab-3", version, attempt + 1)
         assert update.run.epoch == epoch
     assert ids == [
-        resident_update_id("run", "lab-3", version, attempt)
+        site_update_id("run", "lab-3", version, attempt)
         for version, attempt in [(0, 0), (0, 1), (1, 0), (2, 1)]
     ]
     # Nothing for an attempt behind it under another leader, and nothing where there are no weights
@@ -398,7 +398,7 @@ def test_a_site_whose_own_file_would_number_the_classes_does_not_join(
     plan = Plan.of(experiment(), "delta")
     for name, classes in (("silent", ""), ("said", ', classes=["none", "mild"]')):
         (site / f"{name}.py").write_text(text.replace('"stay"])', f'"stay"]{classes})'))
-        tasks.use(f"{site / name}.py:Site", tmp_path / "ours.csv")
+        tasks.set_local_task(f"{site / name}.py:Site", tmp_path / "ours.csv")
         # When it is to join
         if name == "silent":
             # Then it is told so before anything is trained
@@ -600,7 +600,7 @@ def test_an_aggregator_counts_sites_that_keep_what_is_theirs(site: Path, tmp_pat
     # Given a run whose clients keep state, and a site
     broker = EmbeddedBroker()
     tables = experiment(**PERSONAL, experiment={"versions": 3}, aggregation={"quorum": 1})
-    resident = ResidentService(Gate(broker.worker("lab-3", 0)), "lab-3")
+    resident = SiteService(Gate(broker.worker("lab-3", 0)), "lab-3")
     thread = threading.Thread(target=resident.run)
     thread.start()
     lead = AggregatorService(

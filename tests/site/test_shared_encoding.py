@@ -14,13 +14,13 @@ from rich.console import Console
 import fluffle as fl
 from fluffle.commands.statistics import _print_columns, _print_encoding
 from fluffle.organiser.statistics.pooled_encoding import arguments_of
-from fluffle.organiser.statistics.pooling import Pooled
+from fluffle.organiser.statistics.pooling import PooledStatistics
 from fluffle.schemas import ClientUpdate, Plan
-from fluffle.schemas.study.statistics import Column, Statistics
+from fluffle.schemas.study.statistics import ColumnStatistics, Statistics
 from fluffle.site.gate.gate import Gate
 from fluffle.site.measurements.data_statistics import statistics_of
 from fluffle.site.policy.rules import SitePolicy
-from fluffle.site.service.service import ResidentService
+from fluffle.site.service.service import SiteService
 from fluffle.site.training_process.raw_columns import read_columns
 from fluffle.worker.tasks import registry
 from tests.results.test_prediction import TASK
@@ -34,8 +34,8 @@ RUN = experiment(task={"name": "linear.py:Linear", "clients": 0}, training={})
 def use(folder: Path, frame: pd.DataFrame, arguments: dict[str, Any]) -> None:
     frame.to_csv(folder / "t.csv", index=False)
     (folder / "linear.py").write_text(TASK.replace("ARGUMENTS", repr(FEATURES | arguments)))
-    registry.forget()
-    registry.use(f"{folder / 'linear.py'}:Linear", folder)
+    registry.unload_tasks()
+    registry.set_local_task(f"{folder / 'linear.py'}:Linear", folder)
 
 
 def told(
@@ -59,7 +59,7 @@ def serve(folder: Path) -> list[object]:
         federation.publish(1, final=True, experiment=RUN, tensors=weights)
 
     gate = Gate(federation.port, SitePolicy())
-    service = ResidentService(gate, "lab-3", models_folder=folder, on_turn=end_the_run)
+    service = SiteService(gate, "lab-3", models_folder=folder, on_turn=end_the_run)
     federation.publish(0, experiment=RUN, tensors=weights)
     service.run()
     return answers
@@ -80,9 +80,9 @@ def test_the_printed_arguments_encode_as_all_rows_together_do(
     assert b"rare" not in answers["north"].body()
     # When the organiser pastes what the command prints
     console = Console(record=True, markup=False, width=100)
-    _print_columns(console, Pooled(answers))
+    _print_columns(console, PooledStatistics(answers))
     assert "pain=10" in console.export_text()
-    _print_encoding(console, Pooled(answers))
+    _print_encoding(console, PooledStatistics(answers))
     printed = console.export_text()
     assert f"The model then has {len(INPUTS)} inputs." in printed
     lines = [line for line in printed.splitlines() if line.endswith(",")]
@@ -109,7 +109,7 @@ def test_the_policy_withholds_categories_and_the_order_of_rows_does_not_matter(
     policy = {"may_leave": ["age", "pain"], "category_names": ["*"]}
     answer = told(tmp_path, frame, **policy)
     assert answer == told(tmp_path, frame[::-1], **policy)
-    arguments = arguments_of(Pooled({"north": answer}))
+    arguments = arguments_of(PooledStatistics({"north": answer}))
     assert arguments["categories"] == {"sex": None, "pain": ["1", "2", "10"]}
     assert arguments["fill"] == {"age": pytest.approx(frame.age.mean(), abs=2), "weight": None}
 
@@ -128,7 +128,7 @@ def test_words_from_cells_leave_only_if_the_policy_says_so(tmp_path: Path) -> No
 
 
 def test_an_answer_without_an_encoding_has_only_the_fields_of_earlier_releases() -> None:
-    body = Statistics(request_id="r", columns=[Column(name="age")]).body()
+    body = Statistics(request_id="r", columns=[ColumnStatistics(name="age")]).body()
     fields = ["name", "is_target", "count", "missing", "mean", "deviation"]
     assert [*json.loads(body)["columns"][0]] == fields
 
@@ -140,6 +140,6 @@ def test_a_column_that_a_site_hardly_has_is_marked_and_named(values: int, tmp_pa
     answers = {"north": told(tmp_path, patients(1, 200)), "south": told(tmp_path, south)}
     weight = answers["south"].columns[1]
     assert (weight.name, weight.count, weight.missing) == ("weight", None, None)
-    assert arguments_of(Pooled(answers))["mark_missing"] == ["age", "weight"]
-    (line,) = Pooled(answers).differences()
+    assert arguments_of(PooledStatistics(answers))["mark_missing"] == ["age", "weight"]
+    (line,) = PooledStatistics(answers).differences()
     assert line.startswith("weight is withheld at south: it is almost always empty there")

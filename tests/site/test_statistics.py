@@ -7,11 +7,17 @@ from typing import Any
 import numpy as np
 import pytest
 
-from fluffle.organiser.statistics.pooling import Pooled, Total
+from fluffle.organiser.statistics.pooling import PooledStatistics, Total
 from fluffle.schemas.study.letters import MAX_LETTER_BYTES
-from fluffle.schemas.study.statistics import MAX_CLASSES, MAX_COLUMNS, MAX_NAME, Column, Statistics
+from fluffle.schemas.study.statistics import (
+    MAX_CLASSES,
+    MAX_COLUMNS,
+    MAX_NAME,
+    ColumnStatistics,
+    Statistics,
+)
 from fluffle.schemas.tables.task_and_partition import PartitionTable
-from fluffle.site.measurements.data_statistics import Withheld, statistics_of
+from fluffle.site.measurements.data_statistics import StatisticsWithheld, statistics_of
 from fluffle.site.policy.rules import SharedStatistics
 from fluffle.site.training_process.raw_columns import raw_columns_of
 from fluffle.worker.data.nested_arrays import Examples
@@ -40,8 +46,8 @@ def patients(seed: int, count: int = 200, unit: float = 1.0, older: float = 0.0)
     return np.stack([rng.normal(60 + older, 10, count), unit * rng.lognormal(0, 0.3, count)], 1)
 
 
-def pooled(noise: float = 2.0, **sites: np.ndarray) -> Pooled:
-    return Pooled(
+def pooled(noise: float = 2.0, **sites: np.ndarray) -> PooledStatistics:
+    return PooledStatistics(
         {site: told(x, noise=noise, columns=["age", "creatinine"]) for site, x in sites.items()}
     )
 
@@ -77,7 +83,9 @@ def test_of_two_sites_both_are_named_and_small_sites_do_not_differ_by_chance() -
 
 def test_sites_with_other_columns_get_no_normalization() -> None:
     orders = {"a": ["age", "stay"], "b": ["stay", "age"]}
-    found = Pooled({site: told(patients(1), columns=names) for site, names in orders.items()})
+    found = PooledStatistics(
+        {site: told(patients(1), columns=names) for site, names in orders.items()}
+    )
     assert found.inputs() == []
     assert "not have the same columns in the same order" in next(found.differences())
 
@@ -85,7 +93,7 @@ def test_sites_with_other_columns_get_no_normalization() -> None:
 def test_long_names_stay_apart() -> None:
     names = ["How often in the last four weeks have you felt, at work or home, " + n for n in "ab"]
     answer = told(patients(1), columns=names, classes=names)
-    assert (len(Pooled({"a": answer}).inputs()), len(answer.classes)) == (2, 2)
+    assert (len(PooledStatistics({"a": answer}).inputs()), len(answer.classes)) == (2, 2)
 
 
 def test_images_have_a_column_for_each_channel_and_a_measured_target_is_a_column() -> None:
@@ -97,7 +105,7 @@ def test_images_have_a_column_for_each_channel_and_a_measured_target_is_a_column
     assert answer.columns[1].deviation == pytest.approx(images[..., 1].std(), abs=0.05)
     assert answer.columns[3].mean == pytest.approx(sizes.mean(), abs=0.005)
     assert answer.classes == {}
-    assert len(Pooled({"a": answer}).inputs()) == 3
+    assert len(PooledStatistics({"a": answer}).inputs()) == 3
 
 
 def test_a_rare_label_that_the_task_does_not_declare_is_not_named() -> None:
@@ -132,16 +140,16 @@ def test_an_outlier_does_not_show() -> None:
 def test_the_policy_chooses_the_columns_and_a_small_site_tells_nothing() -> None:
     answer = told(patients(1), may_leave=("age",), columns=["age", "creatinine"])
     assert answer.columns[0].mean is not None
-    assert (answer.columns[1], answer.classes) == (Column(name="creatinine"), {})
-    with pytest.raises(Withheld, match="about 10 examples or fewer"):
+    assert (answer.columns[1], answer.classes) == (ColumnStatistics(name="creatinine"), {})
+    with pytest.raises(StatisticsWithheld, match="about 10 examples or fewer"):
         told(patients(1, 9))
 
 
 def test_the_largest_answer_fits_into_a_letter_and_a_larger_one_is_refused() -> None:
     numbers = {"count": 2**40, "missing": 2**40, "mean": -1 / 3e9, "deviation": 1 / 3e9}
-    columns = [Column(name="名" * MAX_NAME, **numbers)] * MAX_COLUMNS
+    columns = [ColumnStatistics(name="名" * MAX_NAME, **numbers)] * MAX_COLUMNS
     classes: dict[str, int | None] = {f"{n:名>{MAX_NAME}}": 2**40 for n in range(MAX_CLASSES)}
     answer = Statistics(request_id="request", columns=columns, classes=classes)
     assert len(answer.body()) <= MAX_LETTER_BYTES
-    with pytest.raises(Withheld, match="more than 2,000 columns"):
+    with pytest.raises(StatisticsWithheld, match="more than 2,000 columns"):
         told(np.zeros((10, MAX_COLUMNS + 1)))

@@ -33,17 +33,17 @@ from fluffle.schemas.tables.secure_aggregation import SecurePlan
 from fluffle.schemas.wire.task_headers import RunTask
 from fluffle.site.audit_log import AuditLog
 from fluffle.site.gate.gate import Gate
-from fluffle.site.policy.organiser_inputs import INPUTS, Decided, own_plan
+from fluffle.site.policy.organiser_inputs import INPUTS, Authority, own_plan
 from fluffle.site.policy.rules import SitePolicy
 from fluffle.site.service.run_provenance import fingerprint, run_record
-from fluffle.site.service.service import ResidentService
+from fluffle.site.service.service import SiteService
 from fluffle.site.studies.approved_usage import Usage
 from fluffle.site.studies.review import review
-from fluffle.site.studies.store import KeptStudy, Studies
+from fluffle.site.studies.store import StoredStudy, StudyStore
 from fluffle.site.studies.task_choice import TaskChoice
-from fluffle.site.training_process.launcher import Launches
+from fluffle.site.training_process.launcher import Launcher
 from fluffle.site.training_process.protocol import Describe, Initialise
-from fluffle.site.training_process.task_proxy import SiteTask
+from fluffle.site.training_process.task_proxy import TaskProxy
 from fluffle.worker.tasks import registry
 from fluffle.worker.tasks.task_hash_check import OtherTask
 from tests.integration.processes import wait_until
@@ -84,9 +84,9 @@ def proposed(name: str = "first", word: str = "one") -> Study:
     """A study that the site has received."""
     Path("centre/means.py").write_text(TRACED)
     Path("centre/study_words.py").write_text(f"WORD = {word!r}\n")
-    registry.forget()
+    registry.unload_tasks()
     study = study_of(experiment(name), Path("centre"), "To find means.")
-    Studies(Path("site")).keep(study)
+    StudyStore(Path("site")).keep(study)
     return study
 
 
@@ -100,7 +100,7 @@ def approve(study: Study, data: str = "data") -> None:
 
 
 def reply(tasks: TaskChoice, plan: Plan, request: Any) -> Any:
-    with closing(SiteTask(tasks.choose(plan).source, Launches(), SitePolicy)) as task:
+    with closing(TaskProxy(tasks.choose(plan).source, Launcher(), SitePolicy)) as task:
         return task.ask(tasks.own_plan(plan), request)
 
 
@@ -124,11 +124,11 @@ def tasks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[TaskChoic
         Path(name).mkdir()
     Path("site/site.toml").write_text('name = "lab-1"\nbroker = "amqp://localhost"\n')
     Path("site/policy.toml").touch()
-    registry.use()
-    choice = TaskChoice(SitePolicy, Studies(Path("site")))
+    registry.set_local_task()
+    choice = TaskChoice(SitePolicy, StudyStore(Path("site")))
     yield choice
     choice.forget()
-    registry.use()
+    registry.set_local_task()
 
 
 def test_no_code_runs_before_the_approval(tasks: TaskChoice) -> None:
@@ -217,7 +217,7 @@ def test_each_study_has_its_own_modules_in_a_folder_without_init(tasks: TaskChoi
     for word in ("one", "two"):
         files = {"means.py": task, "study_parts/words.py": f"WORD = {word!r}\n"}
         study = first.model_copy(update={"files": files})
-        Studies(Path("site")).keep(study)
+        StudyStore(Path("site")).keep(study)
         approve(study)
         tasks.choose(run_of(study, word))
         assert loaded(tasks, run_of(study, word)).word == word
@@ -239,8 +239,8 @@ def test_files_that_were_changed_at_the_site_do_not_run(tasks: TaskChoice) -> No
 
 def test_a_decision_also_holds_against_the_sites_own_copy(tasks: TaskChoice) -> None:
     study = proposed()
-    registry.use("centre/means.py:Means")
-    tasks = TaskChoice(SitePolicy, Studies(Path("site")))
+    registry.set_local_task("centre/means.py:Means")
+    tasks = TaskChoice(SitePolicy, StudyStore(Path("site")))
     assert tasks.choose(run_of(study))
     says("site", "reject", "site", study.sha256)
     with pytest.raises(OtherTask, match="the site has rejected the study first"):
@@ -267,7 +267,7 @@ def test_a_site_that_joins_late_reads_the_proposal_before_it_refuses(
     leader.publish_model(Envelope.of(model))
     letters = Inbox(Proposal(study=study, sites=("lab-1",), sent_at=1.0))
     gate = Gate(broker.worker("lab-1", 0), SitePolicy(), letterbox=letters)
-    service = ResidentService(gate, "lab-1", stay=True, studies=Studies(Path("site")))
+    service = SiteService(gate, "lab-1", stay=True, studies=StudyStore(Path("site")))
     # When the site starts
     with ThreadPoolExecutor() as pool:
         running = pool.submit(service.run)
@@ -295,7 +295,7 @@ def test_an_update_that_waits_for_the_broker_ends_with_its_approval(
     broker.worker("lab-2", 0).submit(Envelope(b"fills the queue", "client-update"))
     log = AuditLog(Path("site/audit.jsonl"))
     gate = Gate(broker.worker("lab-1", 0), SitePolicy(), log, letterbox=Outbox())
-    service = ResidentService(gate, "lab-1", stay=True, studies=Studies(Path("site")))
+    service = SiteService(gate, "lab-1", stay=True, studies=StudyStore(Path("site")))
     model = GlobalModel(
         run=RunStamp(run_id="run", run_started=1, epoch=1),
         version=0,
@@ -331,8 +331,8 @@ def test_the_policys_list_of_tasks_holds_for_studies_and_for_edited_files(
     said = refusal("site", "approve", "site", study.sha256, "--data", "data")
     assert "the policy does not list the hash" in said
     Path("site/means.py").write_text(TASK)
-    registry.use("site/means.py:Means")
-    tasks = TaskChoice(partial(SitePolicy.read, Path("site/policy.toml")), Studies(Path("site")))
+    registry.set_local_task("site/means.py:Means")
+    tasks = TaskChoice(partial(SitePolicy.read, Path("site/policy.toml")), StudyStore(Path("site")))
     Path("site/means.py").write_text(f"{TASK}\nopen('has-run', 'w').close()\n")
     with pytest.raises(UserError, match="the policy does not list the hash"):
         tasks.choose(run_of(study).in_run(RunTask("of-0.2.0")))
@@ -401,7 +401,7 @@ def test_a_proposal_with_such_files_is_none(files: dict[str, str]) -> None:
 
 
 def shown(study: Study) -> list[str]:
-    kept = KeptStudy(study.sha256, study, 0.0, None)
+    kept = StoredStudy(study.sha256, study, 0.0, None)
     return [*review(kept, "lab-1", "fluffle", SitePolicy(), Usage()).lines()]
 
 
@@ -451,7 +451,7 @@ def test_the_record_of_a_run_counts_the_examples_that_were_read(tasks: TaskChoic
         "    test = dataset\n"
     )
     study = study_of(experiment(), Path("centre"), "To count.")
-    Studies(Path("site")).keep(study)
+    StudyStore(Path("site")).keep(study)
     counts = []
     for rows in (b"x,y\n1.5,a\n2,b\n7,a\n", b"x,y\n1.5,a\n2,b\n"):
         Path("rows.csv").write_bytes(rows)
@@ -494,7 +494,7 @@ def test_an_installed_package_does_not_hide_a_file_of_a_study(tasks: TaskChoice)
     Path("centre/means.py").write_text(f"{TASK}\nimport yaml\nMeans.word = yaml.WORD\n")
     Path("centre/yaml.py").write_text("WORD = 'own'\n")
     study = study_of(experiment(), Path("centre"), "To find means.")
-    Studies(Path("site")).keep(study)
+    StudyStore(Path("site")).keep(study)
     approve(study)
     plan = run_of(study).in_run(
         RunTask.of("run", task_headers("run", experiment(), Path("centre")))
@@ -521,7 +521,7 @@ def test_the_task_has_the_seed_of_the_policy_or_the_proposal_or_the_run(
     received = Proposal.of(sent)
     assert received is not None
     assert b'"seed"' not in sent.body  # sites of 0.3.0 refuse unknown keys
-    studies = Studies(Path("site"))
+    studies = StudyStore(Path("site"))
     studies.keep(study, seed=received.seed)
     if of_proposal is not None:
         studies.keep(study, seed=99)  # a later proposal changes nothing
@@ -557,6 +557,6 @@ def test_the_site_replaces_what_is_its_own_choice() -> None:
     theirs = Plan.of(experiment(**tables), "delta")
     theirs = theirs.model_copy(update={"seed": 7, "pause_s": (1.0, 1.0), "stops_beyond": 1})
     own, usual = own_plan(theirs, 42, False), Plan.of(experiment(), "delta")
-    for name in (name for name, decided in INPUTS.items() if decided is Decided.BY_SITE):
+    for name in (name for name, decided in INPUTS.items() if decided is Authority.BY_SITE):
         key = name.removeprefix("plan.").replace("seed", "task_seed")
         assert getattr(theirs, key) != getattr(usual, key) == getattr(own, key)

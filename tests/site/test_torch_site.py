@@ -7,10 +7,10 @@ from pathlib import Path
 import pytest
 
 from fluffle.schemas import Experiment, GlobalModel, Plan, RunStamp
-from fluffle.site.measurements.data_statistics import Withheld, statistics_of
+from fluffle.site.measurements.data_statistics import StatisticsWithheld, statistics_of
 from fluffle.site.measurements.held_out_metrics import HeldOut
 from fluffle.site.policy.rules import SharedStatistics
-from fluffle.site.service.model_store import KeptModel
+from fluffle.site.service.model_store import ModelStore
 from fluffle.site.training_process.raw_columns import raw_columns_of
 from fluffle.worker.engines.registry import make_trainer
 from fluffle.worker.tasks.registry import load_task
@@ -63,7 +63,7 @@ def test_the_stored_file_loads_into_the_tasks_model(tmp_path: Path, monkeypatch)
     plan = plan_of(tmp_path, "Pair")
     weights = {name: array + 1 for name, array in make_trainer(plan).initial().items()}
     run = RunStamp(run_id="run", run_started=1, epoch=1)
-    kept = KeptModel(tmp_path, GlobalModel(run=run, version=3, plan=plan, tensors=weights))
+    kept = ModelStore(tmp_path, GlobalModel(run=run, version=3, plan=plan, tensors=weights))
     file = kept.store(asking(plan, load_task(plan)), None, HeldOut({"loss": 1.0}, 40), None)
     model = torch.nn.Linear(2, 2)
     model.load_state_dict(load_file(file))
@@ -78,7 +78,7 @@ def test_tensors_have_statistics_but_a_dataset_is_refused(tmp_path: Path) -> Non
     )
     assert [column.mean for column in answer.columns] == [39.0, 40.0]
     assert answer.classes == {"0": 20, "1": 20}
-    with pytest.raises(Withheld, match="not a stream or a Dataset"):
+    with pytest.raises(StatisticsWithheld, match="not a stream or a Dataset"):
         statistics_of(
             raw_columns_of(load_task(plan_of(tmp_path, "Items"))), "r", allowed, b"secret"
         )

@@ -11,7 +11,7 @@ import pytest
 
 import fluffle as fl
 from fluffle.schemas import Evaluation
-from fluffle.site.measurements.train_test_overlap import Overlap
+from fluffle.site.measurements.train_test_overlap import OverlapDetector
 from fluffle.site.training_process.row_hashes import marks_of
 from tests.site.test_local_baseline import X, Y, serve, site
 from tests.worker.data.test_splits import task_of
@@ -21,7 +21,7 @@ ALL = np.arange(len(Y))
 
 
 def finding(folder: Path, parts: Any) -> str:
-    overlap = Overlap(folder)  # as after a restart
+    overlap = OverlapDetector(folder)  # as after a restart
     overlap.check("run", lambda salt: marks_of(task_of(*parts), salt))
     return overlap.finding
 
@@ -40,7 +40,7 @@ def test_moved_rows_are_counted_and_a_deleted_row_is_forgotten(tmp_path: Path) -
         trained |= {*train.x[:, 0]}
         kept = json.loads((tmp_path / "run.json").read_text())
         assert len(kept["trained"] + kept["untouched"]) == len(ALL) - first
-    Overlap(tmp_path).forget_examples()
+    OverlapDetector(tmp_path).forget_examples()
     assert (tmp_path / "run.json").stat().st_size < 400
     assert finding(tmp_path, split(ALL[5:])) == found
 

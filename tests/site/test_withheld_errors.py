@@ -17,10 +17,10 @@ from fluffle.site.audit_log import AuditLog
 from fluffle.site.gate.gate import Gate
 from fluffle.site.policy.reloading import PolicyFile
 from fluffle.site.policy.rules import SitePolicy
-from fluffle.site.service.error_sender import ReleaseDesk
-from fluffle.site.service.service import ResidentService
-from fluffle.site.studies.store import Studies
-from fluffle.site.studies.withheld_errors import MAX_KEPT, Failures
+from fluffle.site.service.error_sender import ErrorSender
+from fluffle.site.service.service import SiteService
+from fluffle.site.studies.store import StudyStore
+from fluffle.site.studies.withheld_errors import MAX_KEPT, WithheldErrors
 from tests.integration.processes import wait_until
 from tests.site.test_commands import TASK, says
 from tests.site.test_policy import Inbox, Outbox
@@ -40,8 +40,8 @@ if open("step").read() == "loading":
 
 @pytest.mark.slow
 def test_a_running_site_keeps_each_failure_and_sends_only_the_released_one():
-    studies = Studies(Path("site"))
-    failures = Failures(studies)
+    studies = StudyStore(Path("site"))
+    failures = WithheldErrors(studies)
     study = proposed().model_copy(update={"files": {"means.py": TASK + FAILS}})
     studies.keep(study)
     np.save("data/rows.npy", np.ones((7, 3)))
@@ -53,7 +53,7 @@ def test_a_running_site_keeps_each_failure_and_sends_only_the_released_one():
     log = AuditLog(Path("site/audit.jsonl"))
     policy = SitePolicy.model_validate({"evaluation": {}})
     gate = Gate(broker.worker("lab-1", 0), policy, log, letterbox=letters)
-    service = ResidentService(gate, "lab-1", stay=True, studies=studies)
+    service = SiteService(gate, "lab-1", stay=True, studies=studies)
 
     def fails(step, number, **keys):
         Path("step").write_text(step)
@@ -95,7 +95,7 @@ def test_a_running_site_keeps_each_failure_and_sends_only_the_released_one():
 
 def test_a_release_outlasts_newer_errors_waits_for_the_policy_and_leaves_once():
     study = proposed().sha256
-    failures = Failures(Studies(Path("site")))
+    failures = WithheldErrors(StudyStore(Path("site")))
     for _ in range(2):
         failures.keep(study, "run", "training", ValueError("\a\ufe01" + "x" * 5000))
     (one,) = failures.of(study)
@@ -114,6 +114,6 @@ def test_a_release_outlasts_newer_errors_waits_for_the_policy_and_leaves_once():
         file = PolicyFile(Path("site/policy.toml"), lambda policy: None)
         with closing(AuditLog(Path("site/audit.jsonl"))) as log:
             gate = Gate(EmbeddedBroker().worker("lab-1", 0), file, log, letterbox=letters)
-            ReleaseDesk(gate, failures).catch_up()
+            ErrorSender(gate, failures).catch_up()
         assert [ReleasedError.of(letter).text for letter in letters] == [one.text] * sent
     assert len([*gate.recorded("release")]) == 1

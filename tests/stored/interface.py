@@ -184,7 +184,7 @@ def metrics(run_folder):
     from fluffle.monitor import prometheus as made
 
     registry = made.new_registry()
-    made.tell_service(registry, "aggregator", "fluffle")
+    made.register_service_info(registry, "aggregator", "fluffle")
     made.WorkerMetrics(registry, 1)
     made.EvaluatorMetrics(registry)
     made.AggregatorMetrics(registry, Path(run_folder))

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from fluffle.monitor.live.run_discovery import Runs
+from fluffle.monitor.live.run_discovery import RunDiscovery
 from fluffle.report.run_data import read_runs
 from fluffle.schemas import Experiment
 from fluffle.sweeps.results import run_folders
@@ -243,7 +243,7 @@ def test_one_unreadable_run_never_hides_the_others(
     caplog.clear()
     assert {run.label for run in read_runs(run_folders([runs]))} == others
     assert "training.warp" in caplog.text
-    assert {run["label"] for run in Runs([runs]).state(None)["runs"]} == others
+    assert {run["label"] for run in RunDiscovery([runs]).state(None)["runs"]} == others
     assert "plain cannot be shown" in caplog.text
     assert "krum-q3 cannot be shown" in caplog.text
     # And alone it is a line with exit code 2

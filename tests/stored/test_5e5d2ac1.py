@@ -12,7 +12,7 @@ import pytest
 
 import fluffle as fl
 from fluffle.organiser.studies.proposals import study_of
-from fluffle.simulation.checkpoints import Checkpoint, Unusable
+from fluffle.simulation.checkpoints import Checkpoint, UnusableCheckpoint
 from tests.stored.checks import check_continues, check_read, expected_of
 from tests.stored.commands import asked, fluffle, unpack, versions
 
@@ -88,7 +88,7 @@ def test_a_flipped_bit_that_hides_states_is_noticed(runs: Path, tmp_path: Path) 
     content = bytearray(path.read_bytes())
     content[content.rindex(b"clients/0") - 13] ^= 128  # the length of this entry's comment
     path.write_bytes(content)
-    with pytest.raises(Unusable, match="damaged"):
+    with pytest.raises(UnusableCheckpoint, match="damaged"):
         Checkpoint(run)
 
 

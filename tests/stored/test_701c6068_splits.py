@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 import fluffle as fl
-from fluffle.worker.data.reading_context import reading
+from fluffle.worker.data.reading_context import reading_context
 from tests.stored.commands import asked
 
 RELEASE = "701c6068"
@@ -23,7 +23,7 @@ def in_folder(unpacked: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.parametrize("at_site", [True, False])
 def test_only_wrong_splits_move_and_no_first_split_of_a_site(at_site: bool) -> None:
     before = json.loads(Path("rows.json").read_text())
-    with reading(at_site=at_site):
+    with reading_context(at_site=at_site):
         now = runpy.run_path("twice.py")["held_out"]()
     moved = {name for name in before if now[name] != before[name]}
     assert moved == ({"second"} if at_site else {"second", "uneven"})

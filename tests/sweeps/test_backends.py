@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 import fluffle as fl
-from fluffle.aggregator.ledger.view import recorded
+from fluffle.aggregator.ledger.view import read_run_meta
 from fluffle.base.toml_text import to_toml
 from fluffle.simulation.checkpoint_schedule import EVERY
 from fluffle.sweeps import archives
@@ -83,7 +83,7 @@ def test_runs_travel_to_a_cluster_and_back_although_a_worker_is_killed(
     # Then they are the same, and have continued each time
     assert records(done) == wanted
     for run in done:
-        assert int(recorded(run.folder)["epoch"]) >= 4
+        assert int(read_run_meta(run.folder)["epoch"]) >= 4
         assert run.verify()
         assert run.summary["folder"] == str(run.folder)
     assert not [path for path in done.folder.iterdir() if path.suffix in (".new", ".old")]

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 import fluffle as fl
-from fluffle.aggregator.ledger.view import recorded
+from fluffle.aggregator.ledger.view import read_run_meta
 from fluffle.base.durations import seconds_of
 from fluffle.commands.sweep import halving_of
 from fluffle.sweeps.halving import SCORES
@@ -117,7 +117,7 @@ def test_processes_share_a_halving(toy: Path) -> None:
     assert lengths(done)[0.5] == {(42, 8), (43, 8)}
     assert lengths(done)[0.1] == {(42, 2), (43, 2)}
     # Each run began once in each of its rungs: 5 + 3 + 2 settings, two seeds
-    assert sum(int(recorded(run.folder)["epoch"]) for run in done) == 20
+    assert sum(int(read_run_meta(run.folder)["epoch"]) for run in done) == 20
 
 
 def test_a_setting_that_fails_goes_no_further_and_is_tried_again(toy: Path) -> None:

@@ -22,10 +22,10 @@ from filelock import FileLock
 from typer.testing import CliRunner
 
 import fluffle as fl
-from fluffle.aggregator.ledger.view import recorded
+from fluffle.aggregator.ledger.view import read_run_meta
 from fluffle.commands.app import app
 from fluffle.commands.sweep import cases_of, grid_values
-from fluffle.report.costs import reached, spent
+from fluffle.report.costs import cost_at_version, version_at_target
 from fluffle.report.run_data import read_run
 from fluffle.sweeps import results
 from fluffle.sweeps.plan import PLAN, load_plan
@@ -199,7 +199,7 @@ def test_a_sweep_that_was_killed_goes_on_with_several_processes(toy: Path) -> No
     after = made_at(fl.Sweep("s"))
     assert {name: after[name] for name in before} == before
     # And no run was started twice, except the one that was killed
-    assert sum(int(recorded(run.folder)["epoch"]) for run in fl.Sweep("s")) <= 9
+    assert sum(int(read_run_meta(run.folder)["epoch"]) for run in fl.Sweep("s")) <= 9
 
 
 @pytest.mark.slow
@@ -724,9 +724,9 @@ def test_bytes_to_a_target_are_all_that_travelled_as_in_the_report(toy: Path) ->
     # When a target is asked for
     (row,) = done.rows(target=best)
     # Then what was lost until then counts, too
-    version = reached(run, best)
+    version = version_at_target(run, best)
     assert version
-    assert row["target_bytes"] == spent(run, version).bytes
+    assert row["target_bytes"] == cost_at_version(run, version).bytes
 
 
 @pytest.mark.slow

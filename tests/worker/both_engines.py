@@ -159,7 +159,9 @@ class Toy(Task):
 
 def named(kind: str, same: bool) -> str:
     """The name by which there is such a task."""
-    return user_code.give(type(f"{kind}_{same}", (Toy,), {"kind": kind, "same": same}))
+    return user_code.register_local_class(
+        type(f"{kind}_{same}", (Toy,), {"kind": kind, "same": same})
+    )
 
 
 def outcomes(engine: str, cases: dict[str, tuple[str, dict[str, Any], bool]]) -> dict[str, Any]:
@@ -197,7 +199,7 @@ def plan_of(
     engine: str, algorithm: str, optimizer: str, clients: int = 1, kind: str = "dense"
 ) -> Plan:
     """The Toy's, with an algorithm and an optimizer of those above."""
-    own = {"algorithm": user_code.give(Near), "keep_state": True}
+    own = {"algorithm": user_code.register_local_class(Near), "keep_state": True}
     asks, training, weights = ALGORITHMS.get(algorithm, (None, own, {}))
     name = named(kind, optimizer == "short batches")
     tables = {
@@ -285,7 +287,7 @@ def refusals() -> dict[str, str]:
     for kind in (Far, Unmeasured):
         tables = {
             "experiment": {"target_accuracy": 0.9},
-            "task": {"name": user_code.give(kind), "clients": 1},
+            "task": {"name": user_code.register_local_class(kind), "clients": 1},
             "training": {"engine": "jax"},
         }
         try:
@@ -385,7 +387,7 @@ class Broken(Toy):
 def one_fails_alone() -> dict[str, str]:
     """What becomes of each of four trainings that share a step, one of which cannot be done."""
     tables = {
-        "task": {"name": user_code.give(Broken), "clients": 4},
+        "task": {"name": user_code.register_local_class(Broken), "clients": 4},
         "training": {"engine": "jax", "lanes": 4},
     }
     trainer = make_slot_trainer(Plan.of(Experiment.model_validate(tables), "delta"))
@@ -425,7 +427,7 @@ if __name__ == "__main__":
             lanes_of("digits-lr"),
             lanes_of("digits-lr", partition={"kind": "quantity"}),
             lanes_of("digits-lr", devices={"stragglers": 0.5}),
-            lanes_of(user_code.give(Large)),
+            lanes_of(user_code.register_local_class(Large)),
         ]
         values["imported"] = [name for name in ("jax", "tensorflow") if name in sys.modules]
     np.savez(sys.argv[2], **{name.replace("/", "|"): value for name, value in values.items()})

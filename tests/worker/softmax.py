@@ -9,7 +9,7 @@ from numpy.typing import NDArray
 
 from fluffle.schemas import Plan
 from fluffle.worker.data.nested_arrays import Examples
-from fluffle.worker.training.seeds import Purpose, Streams
+from fluffle.worker.training.seeds import Purpose, RandomStreams
 
 Floats = NDArray[np.float64]
 #: Weights and biases.
@@ -40,7 +40,7 @@ def steps_of(
     """The examples of each local step: the trainer's order, which is TensorFlow's shuffle."""
     import tensorflow as tf
 
-    seed, steps = Streams(plan.seed, client, turn, version).seeds(purpose, 1)[0], []
+    seed, steps = RandomStreams(plan.seed, client, turn, version).seeds(purpose, 1)[0], []
     for epoch in range(epochs):
         folded = tf.random.experimental.stateless_fold_in(tf.constant(seed), epoch)
         order = tf.random.experimental.stateless_shuffle(indices, folded, alg="philox").numpy()

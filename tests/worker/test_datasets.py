@@ -194,7 +194,7 @@ def test_the_first_source_with_the_right_bytes_is_kept_and_asked_only_once() -> 
 
     # When it is fetched twice
     for _ in range(2):
-        folder = cache.ensure(small, lambda what, done, total: said.append(what))
+        folder = cache.ensure_cached(small, lambda what, done, total: said.append(what))
 
     # Then the good one was asked once, and the user was not troubled with the others
     assert asked == ["good"]
@@ -208,7 +208,7 @@ def test_the_first_source_with_the_right_bytes_is_kept_and_asked_only_once() -> 
 def test_where_every_source_fails_one_line_says_why_and_what_to_do() -> None:
     small = recipe(Source("here", absent), Source("there", wrong))
     with pytest.raises(UserError) as caught:
-        cache.ensure(small, silent)
+        cache.ensure_cached(small, silent)
     text = str(caught.value)
     assert "\n" not in text
     for part in ("here: not there", "there: y_train does not match", "Connect", "copy"):
@@ -220,7 +220,7 @@ def test_where_every_source_fails_one_line_says_why_and_what_to_do() -> None:
 def test_a_damaged_cache_is_noticed_and_fetched_again(damage: str, sums: bool) -> None:
     # Given a cache in which one file went wrong
     small = recipe(Source("good", good), sums=sums)
-    path = cache.ensure(small, silent) / "x_train.npy"
+    path = cache.ensure_cached(small, silent) / "x_train.npy"
     data = path.read_bytes()
     if damage == "remove":
         path.unlink()
@@ -228,22 +228,22 @@ def test_a_damaged_cache_is_noticed_and_fetched_again(damage: str, sums: bool) -
         flipped = data[:-1] + bytes([data[-1] ^ 1])
         other = {"flip": flipped, "truncate": data[:-3], "empty": b"", "no numpy": b"x" * 99}
         path.write_bytes(other[damage])
-    assert not cache.is_whole(small, path.parent)
+    assert not cache.is_complete(small, path.parent)
 
     # When it is asked for again, then it is whole
-    assert cache.is_whole(small, cache.ensure(small, silent))
+    assert cache.is_complete(small, cache.ensure_cached(small, silent))
 
     # And a machine without any source says so, rather than handing out wrong bytes
     path.write_bytes(b"")
     with pytest.raises(UserError, match="No source has small"):
-        cache.ensure(recipe(Source("gone", absent)), silent)
+        cache.ensure_cached(recipe(Source("gone", absent)), silent)
 
 
 def test_what_a_killed_fetch_left_is_removed_by_the_next(home: Path) -> None:
     left = home / "cache" / ".small-killed"
     left.mkdir(parents=True)
     (left / "half.npy").write_bytes(b"half")
-    cache.ensure(recipe(Source("good", good)), silent)
+    cache.ensure_cached(recipe(Source("good", good)), silent)
     assert sorted(p.name for p in (home / "cache").iterdir()) == ["small", "small.lock"]
 
 
@@ -253,7 +253,7 @@ def test_a_cache_that_cannot_be_written_names_the_setting(
     (home / "file").write_text("in the way")
     monkeypatch.setenv("FLUFFLE_DATA", str(home / "file" / "cache"))
     with pytest.raises(UserError, match="set FLUFFLE_DATA to a writable folder"):
-        cache.ensure(recipe(Source("good", good)), silent)
+        cache.ensure_cached(recipe(Source("good", good)), silent)
 
 
 def test_the_cache_folder_follows_the_environment(
@@ -597,8 +597,8 @@ def test_patients_with_a_gap_are_left_out_and_the_strayed_one_is_back_in_hungary
 def test_a_hospitals_patients_are_divided_as_flamby_divides_them() -> None:
     # Given 40 healthy and 60 ill, and a hospital with a single healthy one
     both = np.array([0, 1, 1, 0, 1] * 20)
-    trains = fed_heart.trains(both)
-    alone = fed_heart.trains(np.array([0] + [1] * 45))
+    trains = fed_heart.training_mask(both)
+    alone = fed_heart.training_mask(np.array([0] + [1] * 45))
 
     # Then 66 of 100 train, the same share of either; and with a single one nothing is evened out:
     # the rows that scikit-learn's train_test_split draws, with random_state=43

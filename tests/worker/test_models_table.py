@@ -16,15 +16,15 @@ pytest.importorskip("tensorflow")
 import keras
 import tensorflow as tf
 
-from fluffle.aggregator.coordinator.norms import finite
+from fluffle.aggregator.coordinator.norms import all_finite
 from fluffle.aggregator.strategies.base import model_of
 from fluffle.aggregator.strategies.registry import make_strategy
-from fluffle.plugins.user_code import give
+from fluffle.plugins.user_code import register_local_class
 from fluffle.schemas import ClientUpdate, Experiment, Plan, RunStamp, Tensors, UserError, transforms
 from fluffle.schemas.codec import decode, encode
 from fluffle.schemas.tensors import spec, tensors_sha256
 from fluffle.worker.engines.tensorflow.dry_run import try_out
-from fluffle.worker.engines.tensorflow.trainer import Trainer, TrainingResult
+from fluffle.worker.engines.tensorflow.trainer import TensorFlowTrainer, TrainingResult
 from fluffle.worker.services.turn_answers import delta
 from fluffle.worker.tasks.registry import load_task
 from fluffle.worker.training.interface import Job
@@ -60,7 +60,7 @@ class Made:
 
     plan: Plan
     experiment: Experiment
-    trainer: Trainer
+    trainer: TensorFlowTrainer
     initial: Tensors
     trained: TrainingResult
 
@@ -71,14 +71,14 @@ def made(name: str) -> Made:
     task.__name__ = re.sub(r"\W+", "_", name)
     experiment = Experiment.model_validate(
         {
-            "task": {"name": give(task), "clients": 2},
+            "task": {"name": register_local_class(task), "clients": 2},
             "training": {"epochs": 2, "batch_size": BATCH, "learning_rate": 0.01},
             "aggregation": {"strategy": "fedbuff", "quorum": 2},
         }
     )
     plan = Plan.of(experiment, "delta")
     try_out(load_task(plan))
-    trainer = Trainer(plan)
+    trainer = TensorFlowTrainer(plan)
     initial = trainer.initial()
     return Made(plan, experiment, trainer, initial, trainer.train(initial, Job("0", 1)))
 
@@ -101,7 +101,7 @@ def update(this: Made, client: int, tensors: Tensors) -> ClientUpdate:
 def test_it_trains(name: str) -> None:
     this = made(name)
     assert spec(this.trained.tensors) == spec(this.initial)
-    assert finite(this.trained.tensors)
+    assert all_finite(this.trained.tensors)
     moved = [
         key
         for key, array in this.initial.items()
@@ -194,7 +194,7 @@ def test_it_compresses(name: str) -> None:
     # Then what arrives is of the model's spec, half of it at least as sent, and the rest as it was
     restored = transforms.restore(steps, arrived.tensors, spec(this.initial))
     assert spec(restored) == spec(sent)
-    assert finite(restored)
+    assert all_finite(restored)
     for key, array in sent.items():
         if key.startswith("non_trainable/"):
             assert restored[key].tobytes() == array.tobytes()

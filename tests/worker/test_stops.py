@@ -58,7 +58,7 @@ def test_a_slow_turn_gives_way_to_newer_versions_and_the_run_ends_without_it(
 @pytest.mark.slow
 @pytest.mark.tensorflow
 def test_a_trainer_stops_after_a_batch_and_its_next_training_knows_nothing_of_it() -> None:
-    from fluffle.worker.engines.tensorflow.trainer import Trainer
+    from fluffle.worker.engines.tensorflow.trainer import TensorFlowTrainer
 
     experiment = Experiment.model_validate(
         {
@@ -74,7 +74,7 @@ def test_a_trainer_stops_after_a_batch_and_its_next_training_knows_nothing_of_it
         update={"training": plan.training.model_copy(update={"epochs": 2**30})}
     )
     asked = iter([False, False, True])
-    trainer = Trainer(endless)
+    trainer = TensorFlowTrainer(endless)
     base = trainer.initial()
     with pytest.raises(TrainingStopped):
         trainer.train(base, Job("0", 1), lambda: next(asked))
@@ -82,7 +82,7 @@ def test_a_trainer_stops_after_a_batch_and_its_next_training_knows_nothing_of_it
     again = trainer.train(base, Job("1", 2, epochs=3), lambda: False)
     # Then that gives the bytes of a trainer that has never stopped, and of a plan without stops
     for other in (plan, plan.model_copy(update={"stops_beyond": None})):
-        fresh = Trainer(other).train(base, Job("1", 2))
+        fresh = TensorFlowTrainer(other).train(base, Job("1", 2))
         for name, array in fresh.tensors.items():
             np.testing.assert_array_equal(again.tensors[name], array)
         assert again.metrics == fresh.metrics

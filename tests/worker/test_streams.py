@@ -12,8 +12,8 @@ import numpy as np
 import pytest
 
 from fluffle.aggregator.ledger.reader import LedgerReader
-from fluffle.aggregator.ledger.update_archive import Place, read_kept
-from fluffle.aggregator.ledger.weights_store import Store
+from fluffle.aggregator.ledger.update_archive import ArchiveLocation, read_archived_update
+from fluffle.aggregator.ledger.weights_store import WeightsStore
 from fluffle.aggregator.run_context import RunContext
 from fluffle.aggregator.service import AggregatorService
 from fluffle.aggregator.strategies.base import model_of
@@ -23,12 +23,12 @@ from fluffle.schemas import ClientUpdate, Experiment, Plan, RunStamp, Tensors, d
 from fluffle.schemas.tensors import spec
 from fluffle.simulation.virtual_run import VirtualRun
 from fluffle.site.gate.gate import Gate
-from fluffle.site.service.service import ResidentService
+from fluffle.site.service.service import SiteService
 from fluffle.worker.devices import Devices
-from fluffle.worker.services.turn_answers import outgoing
+from fluffle.worker.services.turn_answers import prepare_upload
 from fluffle.worker.services.worker import WorkerService
 from fluffle.worker.tasks import registry as tasks
-from fluffle.worker.training.seeds import Purpose, Streams
+from fluffle.worker.training.seeds import Purpose, RandomStreams
 from tests.worker.sharing import shared
 
 #: 20 features, 10 classes: 210 weights. Each train draws a number, to tell its stream by.
@@ -76,9 +76,9 @@ RANDOM_K = [{"kind": "random_k", "share": 0.1, "error_feedback": False}]
 @pytest.fixture
 def softmax(tmp_path: Path) -> Iterator[Path]:
     (tmp_path / "softmax.py").write_text(TASK)
-    tasks.use(f"{tmp_path / 'softmax.py'}:Softmax", None)
+    tasks.set_local_task(f"{tmp_path / 'softmax.py'}:Softmax", None)
     yield tmp_path
-    tasks.use(None, None)
+    tasks.set_local_task(None, None)
 
 
 def experiment(clients: int, **tables: Any) -> Experiment:
@@ -112,7 +112,7 @@ def run(folder: Path, how: str, **tables: Any) -> Path:
     if how == "sites":
         # A site's secret decides its draws, and so the accuracy. By default, it is random.
         services = [
-            ResidentService(Gate(broker.worker(name, 0)), name, secret=bytes(32)) for name in SITES
+            SiteService(Gate(broker.worker(name, 0)), name, secret=bytes(32)) for name in SITES
         ]
     threads = [threading.Thread(target=service.run) for service in services]
     for thread in threads:
@@ -131,7 +131,7 @@ def sent(folder: Path) -> list[ClientUpdate]:
     ledger = LedgerReader(folder)
     rows = ledger.query("SELECT segment, start, bytes, sha256 FROM kept")
     ledger.close()
-    bodies = [read_kept(folder, Place(*row)) for row in rows]
+    bodies = [read_archived_update(folder, ArchiveLocation(*row)) for row in rows]
     return [u for u in (decode(body or b"") for body in bodies) if isinstance(u, ClientUpdate)]
 
 
@@ -139,7 +139,7 @@ def last_model(folder: Path) -> Tensors:
     ledger = LedgerReader(folder)
     ((file,),) = ledger.query("SELECT file FROM versions ORDER BY version DESC LIMIT 1")
     ledger.close()
-    return {n: a for n, a in model_of(Store(folder).read(file)).items() if "trainable" in n}
+    return {n: a for n, a in model_of(WeightsStore(folder).read(file)).items() if "trainable" in n}
 
 
 def accuracy(site: Path, folder: Path) -> float:
@@ -159,7 +159,7 @@ def test_no_two_streams_draw_the_same_or_follow_one_another() -> None:
     purposes, clients = get_args(Purpose), ("0", "1", "11", "lab-3", "lab-31")
     places = (0, 1, 2, 11, 12, 1000)
     keys = [*product((1, 2, 11), clients, places, places)]
-    streams = [(Streams(*key), purpose) for key in keys for purpose in purposes]
+    streams = [(RandomStreams(*key), purpose) for key in keys for purpose in purposes]
     first = [stream.generator(purpose).bytes(16) for stream, purpose in streams]
     assert len(set(first)) == len(streams) == 3 * 5 * 6 * 6 * 7
     seeds = {tuple(stream.seeds(purpose, 2).reshape(-1)) for stream, purpose in streams}
@@ -224,7 +224,7 @@ def test_rounding_at_a_site_is_right_on_average_over_versions() -> None:
             **{"worker": "lab-3", "sends": "delta", "examples": 1},
             tensors={"trainable/0": delta},
         )
-        left, _ = outgoing(update, plan, None, np.random.default_rng)
+        left, _ = prepare_upload(update, plan, None, np.random.default_rng)
         assert plan.update is not None
         whole = transforms.restore(plan.update, left.tensors, spec(update.tensors))
         back.append(whole["trainable/0"])

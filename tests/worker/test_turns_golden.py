@@ -19,7 +19,7 @@ pytest.importorskip("tensorflow")
 import keras
 from keras import layers
 
-from fluffle.plugins.user_code import give
+from fluffle.plugins.user_code import register_local_class
 from fluffle.schemas import Experiment, Plan, Tensors
 from fluffle.schemas.tables.algorithms import ALGORITHMS, OF_STRATEGY
 from fluffle.worker.data.nested_arrays import Examples
@@ -86,7 +86,7 @@ def test_every_turn_is_the_one_that_the_paper_has(name: str) -> None:
     # Given the story's plan
     story = story_of(name)
     tables = {
-        "task": {"name": give(Six), "clients": 1},
+        "task": {"name": register_local_class(Six), "clients": 1},
         "training": {"optimizer": "sgd", **story["training"]},
         "weights": story.get("weights"),
     }

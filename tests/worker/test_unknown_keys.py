@@ -10,7 +10,7 @@ from fluffle.broker import Envelope
 from fluffle.broker.embedded import EmbeddedBroker
 from fluffle.schemas import Experiment, GlobalModel, Plan, RunStamp, encode
 from fluffle.schemas.codec import pack, unpack
-from fluffle.worker.services.model_receiver import tell_no_model
+from fluffle.worker.services.model_receiver import report_bad_model
 
 
 def of_a_later_release() -> Envelope:
@@ -35,7 +35,7 @@ def test_the_aggregator_hears_which_key_a_worker_does_not_know(
     leader, port = broker.aggregator(), broker.worker("old", 1)
     assert leader.lead(1.0)
     leader.consume(1)
-    tell_no_model(port, of_a_later_release(), "old")
+    report_bad_model(port, of_a_later_release(), "old")
     assert "plan.training.sharpness" in caplog.text
     caplog.clear()
     # When the leader hears of it, however often

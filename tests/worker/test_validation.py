@@ -11,7 +11,7 @@ from numpy.typing import NDArray
 from fluffle.schemas import Experiment, Plan
 from fluffle.schemas.tables.task_and_partition import PartitionTable
 from fluffle.worker.data.nested_arrays import Examples
-from fluffle.worker.data.partitions import held_out
+from fluffle.worker.data.partitions import held_out_indices
 from fluffle.worker.engines.runtime import configure
 from fluffle.worker.tasks.task import Task
 from fluffle.worker.training.interface import Job, Scope
@@ -68,12 +68,12 @@ def test_without_a_share_clients_have_what_they_had() -> None:
 
 
 def test_it_is_drawn_by_the_seed_and_in_the_order_of_the_data() -> None:
-    first, again, other = (held_out(1000, 0.1, seed) for seed in (1, 1, 2))
+    first, again, other = (held_out_indices(1000, 0.1, seed) for seed in (1, 1, 2))
     assert np.array_equal(first, again)
     assert not np.array_equal(first, other)
     assert np.array_equal(first, np.unique(first))
     assert len(first) == 100
-    assert len(held_out(9, 0.1, 1)) == 0
+    assert len(held_out_indices(9, 0.1, 1)) == 0
 
 
 def test_a_task_that_brings_one_or_deals_its_examples_out_keeps_all_for_training() -> None:
@@ -96,7 +96,7 @@ def test_a_task_that_brings_one_or_deals_its_examples_out_keeps_all_for_training
 @pytest.mark.tensorflow
 def test_an_evaluation_measures_both_and_a_site_its_own_alone() -> None:
     configure(2)
-    from fluffle.worker.engines.tensorflow.trainer import Trainer
+    from fluffle.worker.engines.tensorflow.trainer import TensorFlowTrainer
     from fluffle.worker.tasks.registry import load_task
 
     tables: dict[str, Any] = {
@@ -104,7 +104,7 @@ def test_an_evaluation_measures_both_and_a_site_its_own_alone() -> None:
         "training": {"optimizer": "sgd", "learning_rate": 0.5},
     }
     plan = Plan.of(Experiment.model_validate(tables), "weights")
-    trainer, task = Trainer(plan), load_task(plan)
+    trainer, task = TensorFlowTrainer(plan), load_task(plan)
     weights = trainer.train(trainer.initial(), Job("0", 1)).tensors
     found, count = trainer.evaluate(weights)
     # Then what was measured on the part is what the model gets right of it

@@ -11,10 +11,10 @@ pytest.importorskip("tensorflow")
 
 import keras
 
-from fluffle.plugins.user_code import give
+from fluffle.plugins.user_code import register_local_class
 from fluffle.schemas import Experiment, Plan, UserError
 from fluffle.worker.data.nested_arrays import Examples
-from fluffle.worker.engines.tensorflow.trainer import Trainer
+from fluffle.worker.engines.tensorflow.trainer import TensorFlowTrainer
 from fluffle.worker.tasks.task import Task
 from fluffle.worker.training.interface import Job, Scope
 
@@ -54,7 +54,7 @@ class Whole(Task):
 
 def plan(asks: Any = None, **tables: Any) -> Plan:
     document = {
-        "task": {"name": give(Whole), "clients": 3, "validation": 0},
+        "task": {"name": register_local_class(Whole), "clients": 3, "validation": 0},
         "partition": {"kind": "natural"},
         "training": {"optimizer": "sgd", "learning_rate": 0.5, "batch_size": WHOLE},
         "evaluation": {"by_client": True},
@@ -65,7 +65,7 @@ def plan(asks: Any = None, **tables: Any) -> Plan:
 
 def test_a_client_with_fewer_test_examples_than_a_batch_is_left_out() -> None:
     # Given a model that is right about 16 of client 0's examples, or of client 2's 8
-    trainer = Trainer(plan())
+    trainer = TensorFlowTrainer(plan())
     weights = trainer.initial()
     found, count = trainer.evaluate(weights)
     right = []
@@ -80,8 +80,8 @@ def test_a_client_with_fewer_test_examples_than_a_batch_is_left_out() -> None:
 
 
 def test_where_the_validation_part_fills_no_batch_the_test_examples_decide(said: list[str]) -> None:
-    held = {"name": give(Whole), "clients": 3, "validation": 0.1}
-    trainer, plain = Trainer(plan(task=held)), Trainer(plan())
+    held = {"name": register_local_class(Whole), "clients": 3, "validation": 0.1}
+    trainer, plain = TensorFlowTrainer(plan(task=held)), TensorFlowTrainer(plan())
     weights = plain.initial()
     assert trainer.evaluate(weights, Scope(test=False)) == plain.evaluate(weights)
     assert any(
@@ -92,12 +92,12 @@ def test_where_the_validation_part_fills_no_batch_the_test_examples_decide(said:
 def test_too_few_test_examples_are_named_as_that() -> None:
     few = plan(evaluation={"examples": 5})
     with pytest.raises(UserError, match=r"test\(\) has 5 examples to evaluate.*batches of 8"):
-        Trainer(few).evaluate(Trainer(few).initial())
+        TensorFlowTrainer(few).evaluate(TensorFlowTrainer(few).initial())
 
 
 def test_a_gradient_over_all_examples_is_over_those_that_fill_batches() -> None:
     # Given SCAFFOLD's option I, and a client with a batch and a half
-    trainer = Trainer(plan("control-variate-I"))
+    trainer = TensorFlowTrainer(plan("control-variate-I"))
     base = trainer.initial()
     base |= {f"control/{i}": np.zeros_like(base[f"trainable/{i}"]) for i in range(2)}
     found = trainer.train(base, Job("1", 1, state={}))

@@ -16,7 +16,7 @@ from numpy.typing import NDArray
 
 from fluffle.schemas.metrics.criterion import NAMED
 from fluffle.worker.checks.logger import log
-from fluffle.worker.data.nested_arrays import count_of, labels_of
+from fluffle.worker.data.nested_arrays import count_examples, labels_of
 from fluffle.worker.tasks.task import Task, examples_of
 
 Array = NDArray[Any]
@@ -35,14 +35,14 @@ def examples_to_try(task: Task) -> NDArray[np.int32]:
     y = examples_of(task, "test").y
     labels = labels_of(y)
     if labels is None or labels.dtype.kind not in "iubf":
-        return np.arange(min(_TRIED, count_of(y)), dtype=np.int32)
+        return np.arange(min(_TRIED, count_examples(y)), dtype=np.int32)
     order = np.argsort(labels, kind="stable")
     place_in_class = np.arange(len(order)) - np.searchsorted(labels[order], labels[order])
     chosen = np.sort(np.argsort(place_in_class, kind="stable")[:_TRIED])
     return order[chosen].astype(np.int32)
 
 
-def doubt_means(
+def warn_about_batch_means(
     metrics: Mapping[str, OfBatch], outputs: Array, y: Array, named: Iterable[str] = NAMED
 ) -> None:
     """Log a warning for each metric whose value depends on the batch size."""

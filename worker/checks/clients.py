@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 
 from fluffle.schemas import Experiment
-from fluffle.worker.data.nested_arrays import count_of
+from fluffle.worker.data.nested_arrays import count_examples
 from fluffle.worker.tasks.per_client_metrics import ByClient
 from fluffle.worker.tasks.registry import users_code
 from fluffle.worker.tasks.task import Task, examples_of
@@ -18,6 +18,6 @@ def check_clients(task: Task, experiment: Experiment) -> None:
         with users_code(task):
             first_usable_client(task.clients, task.client_indices)
     if experiment.evaluation.by_client:
-        total = count_of(examples_of(task, "test").y)
+        total = count_examples(examples_of(task, "test").y)
         with users_code(task):
             ByClient(task, np.arange(total, dtype=np.int32))

@@ -10,11 +10,11 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fluffle.base.sizes import MB
-from fluffle.worker.checks.labels import is_of_numbers, kind_of, last_layer
+from fluffle.worker.checks.labels import is_regression_loss, keras_function_name, last_layer
 from fluffle.worker.checks.logger import log
-from fluffle.worker.data.nested_arrays import are_measured, is_structured, labels_of
+from fluffle.worker.data.nested_arrays import are_continuous, is_structured, labels_of
 from fluffle.worker.keras_internals import function_of, layers_of
-from fluffle.worker.tasks.keras.clone import batch_of
+from fluffle.worker.tasks.keras.clone import fixed_batch_size
 from fluffle.worker.tasks.keras.losses import loss_of
 from fluffle.worker.tasks.keras.sample_weights import weights_of
 from fluffle.worker.tasks.task import StreamedTask, Task, examples_of
@@ -53,7 +53,7 @@ _REACHED = {
 }
 
 
-def doubt(task: Task, model: keras.Model, has_test: bool = True) -> None:
+def warn_about_data(task: Task, model: keras.Model, has_test: bool = True) -> None:
     """Log a warning for each doubt about the examples of this task.
 
     has_test: whether this process has the test examples, too. A site may have only training
@@ -62,40 +62,40 @@ def doubt(task: Task, model: keras.Model, has_test: bool = True) -> None:
     if isinstance(task, StreamedTask):
         return
     try:
-        _look_at_examples(task, model, has_test)
+        _inspect_examples(task, model, has_test)
     except Exception:  # the task can be trained, so no error here may end the run
         log.debug("looking for doubts about the examples failed", exc_info=True)
 
 
-def doubt_without_model(task: Task, has_test: bool, has_inputs: bool, of_classes: bool) -> None:
-    """Like ``doubt``, for a task without a Keras model.
+def warn_without_model(task: Task, has_test: bool, has_inputs: bool, of_classes: bool) -> None:
+    """Like ``warn_about_data``, for a task without a Keras model.
 
     has_inputs: whether x has the inputs of both parts. of_classes: whether the targets are classes.
     """
     try:
-        _look_at_owners(task)
+        _inspect_owners(task)
         x, y = map(_numbers_of, examples_of(task, "dataset"))
         test_x, test_y = map(_numbers_of, examples_of(task, "test") if has_test else (None, None))
         if y is not None:
-            _look_at_order(task, y)
+            _inspect_order(task, y)
         if of_classes and y is not None and test_y is not None:
             _compare_classes(y, test_y)
         if has_inputs and x is not None and test_x is not None:
             _compare_sizes("inputs", x, test_x)
             _find_shared((x, y), (test_x, test_y))
-    except Exception:  # as in ``doubt``
+    except Exception:  # as in ``warn_about_data``
         log.debug("looking for doubts about the examples failed", exc_info=True)
 
 
-def _look_at_owners(task: Task) -> None:
+def _inspect_owners(task: Task) -> None:
     is_divided = task.partition.kind == "contiguous" and task.clients > 1
     # In a script, ``fl.run`` gives this warning.
     if is_divided and not hasattr(task, "is_natural") and task.owners() is not None:
         log.warning("owners() has no effect. To use it, set partition.kind = 'natural'")
 
 
-def _look_at_examples(task: Task, model: keras.Model, has_test: bool) -> None:
-    _look_at_owners(task)
+def _inspect_examples(task: Task, model: keras.Model, has_test: bool) -> None:
+    _inspect_owners(task)
     of_training = examples_of(task, "dataset")
     weights = weights_of(task, of_training)
     if weights is not None and not weights.any():
@@ -104,22 +104,22 @@ def _look_at_examples(task: Task, model: keras.Model, has_test: bool) -> None:
     pair = examples_of(task, "test") if has_test else (None, None)
     test_x, test_y = map(_numbers_of, pair)
     if y is not None:
-        _look_at_targets(task, model, y)
-        _look_at_metrics(task, model, y)
-        _look_at_order(task, y)
+        _inspect_targets(task, model, y)
+        _inspect_metrics(task, model, y)
+        _inspect_order(task, y)
     if y is not None and test_y is not None:
-        kind = kind_of(loss_of(task, model))
+        kind = keras_function_name(loss_of(task, model))
         if kind.endswith("crossentropy"):
             _compare_classes(y, test_y)
-        elif is_of_numbers(kind):
+        elif is_regression_loss(kind):
             _compare_sizes("targets", y, test_y)
     if x is None:
         return
     if test_x is not None:
         _compare_sizes("inputs", x, test_x)
         _find_shared((x, y), (test_x, test_y))
-    count = batch_of(model) or _TRIED
-    _look_at_layers(task, model, _some(x, count)[:count])
+    count = fixed_batch_size(model) or _TRIED
+    _inspect_layers(task, model, _sample_evenly(x, count)[:count])
 
 
 def _numbers_of(part: Nested) -> NDArray[Any] | None:
@@ -130,15 +130,15 @@ def _numbers_of(part: Nested) -> NDArray[Any] | None:
     return array if array.dtype.kind in "biuf" and array.size else None
 
 
-def _some(x: NDArray[Any], count: int = _SAMPLE) -> NDArray[Any]:
+def _sample_evenly(x: NDArray[Any], count: int = _SAMPLE) -> NDArray[Any]:
     """Returns some examples, evenly spread over the data: at least ``count``, but fewer than
     2 * ``count``. If there are fewer than ``count`` examples, returns all.
     """
     return x[:: max(1, len(x) // count)]
 
 
-def _look_at_targets(task: Task, model: keras.Model, y: NDArray[Any]) -> None:
-    kind = kind_of(loss_of(task, model))
+def _inspect_targets(task: Task, model: keras.Model, y: NDArray[Any]) -> None:
+    kind = keras_function_name(loss_of(task, model))
     is_same = len(y) > 1 and (y == y[0]).all()
     # Other sites may have other targets. A loss of numbers, or a user's own loss, may need no
     # targets. Then each example has the target 0.
@@ -156,7 +156,7 @@ def _look_at_targets(task: Task, model: keras.Model, y: NDArray[Any]) -> None:
             'and set loss = "binary_crossentropy"'
         )
     is_outside = y.min() < least - _ROUNDED_TARGET or y.max() > most + _ROUNDED_TARGET
-    if is_of_numbers(kind) and is_outside:
+    if is_regression_loss(kind) and is_outside:
         log.warning(
             f"the targets of dataset() are {y.min():g} to {y.max():g}, but the last layer, "
             f"{layer.name}, has activation='{name}', which gives only {least} to {most}. Remove "
@@ -164,13 +164,13 @@ def _look_at_targets(task: Task, model: keras.Model, y: NDArray[Any]) -> None:
         )
 
 
-def _look_at_metrics(task: Task, model: keras.Model, y: NDArray[Any]) -> None:
+def _inspect_metrics(task: Task, model: keras.Model, y: NDArray[Any]) -> None:
     """Warn if Keras would compute an accuracy wrongly, because this kind of accuracy does not fit
     the labels or the outputs.
     """
     shape = getattr(model, "output_shape", None)
     loss = loss_of(task, model)
-    if not isinstance(shape, tuple) or not kind_of(loss).endswith("crossentropy"):
+    if not isinstance(shape, tuple) or not keras_function_name(loss).endswith("crossentropy"):
         return
     is_one = shape[-1] == 1
     is_of_logits = is_one and getattr(loss, "from_logits", False)
@@ -180,10 +180,10 @@ def _look_at_metrics(task: Task, model: keras.Model, y: NDArray[Any]) -> None:
         wrong["sparse_categorical_accuracy"] = "takes one output for each class"
     if not is_one and has_numbers:
         wrong["categorical_accuracy"] = "takes one-hot labels"
-    if not is_one and kind_of(loss).startswith("categorical"):
+    if not is_one and keras_function_name(loss).startswith("categorical"):
         wrong["binary_accuracy"] = "takes one output"
     for metric in [one for group in model.metrics for one in getattr(group, "metrics", [group])]:
-        name = kind_of(function_of(metric))
+        name = keras_function_name(function_of(metric))
         if why := wrong.get(name):
             log.warning(f"the metric {metric.name} {why}. Write 'accuracy' instead")
         elif name == "binary_accuracy" and is_of_logits and metric.get_config().get("threshold"):
@@ -193,7 +193,7 @@ def _look_at_metrics(task: Task, model: keras.Model, y: NDArray[Any]) -> None:
             )
 
 
-def _look_at_order(task: Task, y: NDArray[Any]) -> None:
+def _inspect_order(task: Task, y: NDArray[Any]) -> None:
     """Warn if the data are sorted by class, and each client gets consecutive examples."""
     labels = labels_of(y)
     if task.partition.kind != "contiguous" or task.clients < 2 or labels is None:
@@ -212,7 +212,7 @@ def _compare_classes(y: NDArray[Any], of_test: NDArray[Any]) -> None:
     """Warn if a class occurs only in the test examples."""
     labels = labels_of(y)
     others = labels_of(of_test)
-    if labels is None or others is None or are_measured(labels) or are_measured(others):
+    if labels is None or others is None or are_continuous(labels) or are_continuous(others):
         return
     known, counts = np.unique(labels, return_counts=True)
     if counts.min() == 1:  # with such rare classes, as in texts, some are missing by chance
@@ -238,7 +238,7 @@ def _compare_sizes(what: str, of_training: NDArray[Any], of_test: NDArray[Any]) 
 def _size_of(x: NDArray[Any]) -> float:
     """Returns the mean size of some values. Whole examples could need much memory."""
     step = x[0].size // _VALUES | 1  # an odd step does not stay in one column of a picture
-    some = [np.abs(np.ravel(one)[::step], dtype=np.float64) for one in _some(x)]
+    some = [np.abs(np.ravel(one)[::step], dtype=np.float64) for one in _sample_evenly(x)]
     return float(np.nanmean(some))
 
 
@@ -256,11 +256,11 @@ def _find_shared(
     if x.nbytes + test_x.nbytes > _SEARCHED_BYTES:
         return
     known = _digests(x)
-    found = _digests(_some(test_x).astype(x.dtype, copy=False))
+    found = _digests(_sample_evenly(test_x).astype(x.dtype, copy=False))
     # The same inputs may have other targets in the test, such as ratings that were held out.
     if y is not None and test_y is not None and y.shape[1:] == test_y.shape[1:]:
         known = [*zip(known, _digests(y), strict=True)]
-        targets = _digests(_some(test_y).astype(y.dtype, copy=False))
+        targets = _digests(_sample_evenly(test_y).astype(y.dtype, copy=False))
         found = [*zip(found, targets, strict=True)]
     different = {*known}
     shared = sum(one in different for one in found) / len(found)
@@ -277,7 +277,7 @@ def _digests(x: NDArray[Any]) -> list[Any]:
     return [hash(row.tobytes()) for row in values[:, :: max(1, values.shape[1] // _VALUES)]]
 
 
-def _look_at_layers(task: Task, model: keras.Model, x: NDArray[Any]) -> None:
+def _inspect_layers(task: Task, model: keras.Model, x: NDArray[Any]) -> None:
     """Warn if the inputs are scaled twice, or if their channels are not where the model expects
     them. Also warn if the loss needs probabilities, but the outputs are other numbers.
     """
@@ -312,15 +312,17 @@ def _look_at_layers(task: Task, model: keras.Model, x: NDArray[Any]) -> None:
             and layer.data_format == "channels_last"
             # Layers inside a user's own layer or model have no input.
             and getattr(getattr(layer, "input", None), "shape", (0, None))[1:] == taken.shape[1:]
-            and _is_turned(taken.shape)
+            and _is_channels_first(taken.shape)
         ):
             log.warning(
                 f"the layer {layer.name} gets inputs of shape {taken.shape[1:]}, but expects the "
                 "channels last. Use np.moveaxis(x, 1, -1)"
             )
-    _look_at_precision(model, taken)
+    _inspect_precision(model, taken)
     loss = loss_of(task, model)
-    takes_other = getattr(loss, "from_logits", False) or not kind_of(loss).endswith("crossentropy")
+    takes_other = getattr(loss, "from_logits", False) or not keras_function_name(loss).endswith(
+        "crossentropy"
+    )
     if takes_other or hasattr(last_layer(model), "activation"):  # ``advise`` looks at activations
         return
     outputs = model(given)
@@ -334,7 +336,7 @@ def _look_at_layers(task: Task, model: keras.Model, x: NDArray[Any]) -> None:
             )
 
 
-def _look_at_precision(model: keras.Model, x: NDArray[Any]) -> None:
+def _inspect_precision(model: keras.Model, x: NDArray[Any]) -> None:
     """Warn if the model rounds large whole numbers, such as times in seconds."""
     inputs: Any = getattr(model, "inputs", None) or ()
     if len(inputs) != 1 or "float" not in inputs[0].dtype or x.dtype.itemsize < 8:
@@ -352,7 +354,7 @@ def _look_at_precision(model: keras.Model, x: NDArray[Any]) -> None:
         )
 
 
-def _is_turned(shape: tuple[int, ...]) -> bool:
+def _is_channels_first(shape: tuple[int, ...]) -> bool:
     """Returns whether pictures of this shape have their channels before their height and width."""
     _, channels, height, width = shape
     return channels in (1, 3, 4) and min(height, width) > 4

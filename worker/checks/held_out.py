@@ -11,12 +11,12 @@ from numpy.typing import NDArray
 
 from fluffle.schemas import UserError
 from fluffle.worker.data.alignment import TRAINING, description_of
-from fluffle.worker.data.column_summaries import summarised
+from fluffle.worker.data.column_summaries import with_summaries
 from fluffle.worker.data.description_diff import compare
 from fluffle.worker.data.groups import count_common
-from fluffle.worker.data.nested_arrays import Examples, are_measured, count_of, labels_of
+from fluffle.worker.data.nested_arrays import Examples, are_continuous, count_examples, labels_of
 from fluffle.worker.data.reader_log import JOURNAL
-from fluffle.worker.files.reading_summary import several, shortened, some
+from fluffle.worker.files.reading_summary import condense_warnings, format_count, format_names
 from fluffle.worker.tasks.task import StreamedTask, Task, classes_of
 
 #: More whole numbers without names may be counts or tokens.
@@ -24,15 +24,15 @@ _MAX_CLASSES = 20
 _STRATIFY = "Set task.stratify = true (in Python: stratify=True), or raise task.validation."
 
 
-def doubts_about_parts(task: Task) -> Iterator[str]:
+def held_out_warnings(task: Task) -> Iterator[str]:
     """Yields warnings about the examples that the task has returned so far."""
     training = task._read.get("dataset")
     if training is None or isinstance(task, StreamedTask):
         return
-    yield from _of_files(task)
+    yield from _file_warnings(task)
     for part in sorted(task._read.keys() - {"dataset"}):
-        yield from _of_pair(task._read[part], training, f"{part}()")
-    yield from _of_classes(task)
+        yield from _pair_warnings(task._read[part], training, f"{part}()")
+    yield from _class_warnings(task)
     if not (task.validation_share and task.holds_out) or "validation" in task._read:
         return
     if description_of(training).files is not None:
@@ -44,7 +44,7 @@ def doubts_about_parts(task: Task) -> Iterator[str]:
     has_groups = description_of(training).groups is not None
     if has_groups and task.decided_on is None:
         yield "No group is set aside for validation, so test() decides. Raise task.validation."
-    elif not has_groups and count_of(training.y) in JOURNAL.grouped:
+    elif not has_groups and count_examples(training.y) in JOURNAL.grouped:
         yield (
             "dataset() has arrays without their groups, so the validation examples are chosen by "
             "rows. Pass dataclasses.replace(train, x=…, y=…) in place of the pair."
@@ -61,7 +61,7 @@ def check_auc_can_decide(task: Task) -> None:
         )
 
 
-def _of_files(task: Task) -> Iterator[str]:
+def _file_warnings(task: Task) -> Iterator[str]:
     """Arrays that the task has computed cannot be matched by name, so their files must agree."""
     parts = [*map(description_of, task._read.values())]
     for first, second in combinations(JOURNAL.entries, 2):
@@ -78,7 +78,7 @@ def _of_files(task: Task) -> Iterator[str]:
             return
 
 
-def _of_pair(examples: Examples, training: Examples, source: str) -> Iterator[str]:
+def _pair_warnings(examples: Examples, training: Examples, source: str) -> Iterator[str]:
     own, other = description_of(examples), description_of(training)
     if own.division.line and own.division is other.division:
         return
@@ -86,15 +86,17 @@ def _of_pair(examples: Examples, training: Examples, source: str) -> Iterator[st
         both = count_common(own.groups, other.groups)
         if both:
             yield (
-                f"{source} shares {several(both, 'group')} with {TRAINING}, so its results "
+                f"{source} shares {format_count(both, 'group')} with {TRAINING}, so its results "
                 "are too good. Read all rows together, and divide them with split(). If each "
                 "client numbers its own groups, read both with shared_groups=False."
             )
-    found = compare(summarised(own, examples.x), summarised(other, training.x), source, TRAINING)
-    yield from shortened(str(one) for one in found if one.aspect == "values")
+    found = compare(
+        with_summaries(own, examples.x), with_summaries(other, training.x), source, TRAINING
+    )
+    yield from condense_warnings(str(one) for one in found if one.aspect == "values")
 
 
-def _of_classes(task: Task) -> Iterator[str]:
+def _class_warnings(task: Task) -> Iterator[str]:
     training, test = _labels(task, "dataset"), _labels(task, "test")
     if training is None or test is None:
         return
@@ -112,12 +114,15 @@ def _of_classes(task: Task) -> Iterator[str]:
         parts["validation"] = own, split
     for part, (labels, remedy) in parts.items():
         if lacking := [names.get(int(k), f"{k:g}") for k in np.setdiff1d(classes, labels)]:
-            yield f"The {len(labels):,} {part} examples lack the class {some(lacking)}. {remedy}"
+            yield (
+                f"The {len(labels):,} {part} examples lack the class {format_names(lacking)}. "
+                f"{remedy}"
+            )
             return
 
 
 def _labels(task: Task, part: str) -> NDArray[Any] | None:
     labels = labels_of(task._read[part].y) if part in task._read else None
-    if labels is None or labels.dtype.kind not in "biuf" or are_measured(labels):
+    if labels is None or labels.dtype.kind not in "biuf" or are_continuous(labels):
         return None
     return labels

@@ -14,7 +14,7 @@ from numpy.typing import NDArray
 
 from fluffle.base.errors import printable
 from fluffle.schemas import UserError
-from fluffle.worker.checks.missing_values import example_with, pieces
+from fluffle.worker.checks.missing_values import describe_example, pieces
 from fluffle.worker.data.data_frames import column_names, columns_of_words
 from fluffle.worker.data.nested_arrays import Examples, is_structured, named_leaves
 from fluffle.worker.keras_internals import producer_of
@@ -137,7 +137,7 @@ def check_tokens(task: Task, part: str, examples: Examples, model: keras.Model) 
             if len(wrong):
                 place = int(wrong[0][0])
                 token = tokens[tuple(wrong[0])]
-                found = example_with(task, part, start + place, f"the number {token}")
+                found = describe_example(task, part, start + place, f"the number {token}")
                 raise UserError(
                     f"{found}, but the layer {layer.name} takes numbers from 0 to "
                     f"{layer.input_dim - 1}. Set its input_dim to the largest number in the "
@@ -151,7 +151,7 @@ def check_labels(task: Task, part: str, examples: Examples, model: keras.Model) 
     shape = getattr(model, "output_shape", None)
     if is_structured(examples.y) or not isinstance(shape, tuple):
         return
-    kind = kind_of(loss)
+    kind = keras_function_name(loss)
     classes = shape[-1]
     y = np.asarray(examples.y)
     if not isinstance(classes, int) or y.dtype.kind not in "iuf":
@@ -173,9 +173,10 @@ def check_labels(task: Task, part: str, examples: Examples, model: keras.Model) 
             )
         if len(wrong := np.argwhere(~((y >= 0) & (y < classes) & (y % 1 == 0)))):
             raise UserError(
-                f"{_label(task, part, y, wrong[0])}, but {_taken(classes)}. {_remedy(y, classes)}"
+                f"{_label(task, part, y, wrong[0])}, but {_label_range_text(classes)}. "
+                f"{_remedy(y, classes)}"
             )
-    elif is_of_numbers(kind) and y.ndim in (len(shape) - 1, len(shape)):
+    elif is_regression_loss(kind) and y.ndim in (len(shape) - 1, len(shape)):
         numbers = y.shape[-1] if y.ndim == len(shape) else 1
         _check_size(part, y, numbers, classes)
 
@@ -203,7 +204,7 @@ def _check_size(part: str, y: NDArray[Any], numbers: int, outputs: int) -> None:
         )
 
 
-def _taken(classes: int) -> str:
+def _label_range_text(classes: int) -> str:
     if classes == 1:
         return "the model has one output, and the loss takes class numbers"
     return f"the model has {classes} outputs, so labels must be 0 to {classes - 1}"
@@ -218,12 +219,12 @@ def _remedy(y: NDArray[Any], classes: int) -> str:
     return "Number the classes from 0, or give the last layer one output for each class."
 
 
-def is_of_numbers(kind: str) -> bool:
+def is_regression_loss(kind: str) -> bool:
     """Returns whether the loss with this name compares each output with a number."""
     return _OF_NUMBERS.match(kind) is not None
 
 
-def kind_of(loss: LossOrMetric) -> str:
+def keras_function_name(loss: LossOrMetric) -> str:
     """Returns the name of the Keras function for a loss or a metric, such as
     ``binary_crossentropy``. ``loss`` is a name, a function or an object.
 
@@ -236,4 +237,4 @@ def kind_of(loss: LossOrMetric) -> str:
 
 
 def _label(task: Task, part: str, y: NDArray[Any], place: NDArray[Any]) -> str:
-    return example_with(task, part, int(place[0]), f"the label {y[tuple(place)]}")
+    return describe_example(task, part, int(place[0]), f"the label {y[tuple(place)]}")

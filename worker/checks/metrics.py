@@ -65,7 +65,7 @@ def check_metrics(
     if best_by := experiment.experiment.best_by:
         _check_best_by(Criterion.of(best_by).name, [*reported])
     elif task is not None and "accuracy" in reported and experiment.evaluation.every_updates:
-        _doubt_accuracy(task, ignored)
+        _warn_about_imbalance(task, ignored)
 
 
 def _check_best_by(name: str, names: list[str]) -> None:
@@ -77,7 +77,7 @@ def _check_best_by(name: str, names: list[str]) -> None:
     )
 
 
-def _doubt_accuracy(task: Task, ignored: int) -> None:
+def _warn_about_imbalance(task: Task, ignored: int) -> None:
     """Warn if a model that always predicts one class has a high accuracy."""
     labels = labels_of(examples_of(task, "test").y)
     if labels is None or labels.dtype.kind not in "iubf":

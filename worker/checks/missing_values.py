@@ -18,8 +18,8 @@ from fluffle.plugins import user_code
 from fluffle.schemas import UserError
 from fluffle.schemas.tensors import is_float
 from fluffle.worker.data.declared_classes import names_of
-from fluffle.worker.data.nested_arrays import mapped, named_leaves
-from fluffle.worker.tasks.keras.clone import batch_of
+from fluffle.worker.data.nested_arrays import map_structure, named_leaves
+from fluffle.worker.tasks.keras.clone import fixed_batch_size
 from fluffle.worker.tasks.task import Task, examples_of
 from fluffle.worker.type_aliases import Leaf, Nested, Tensor
 
@@ -50,11 +50,13 @@ def check_numbers(
     gaps: dict[int, str] = {}
     for name, array in (*named_leaves(examples.x, "x"), *named_leaves(examples.y, "y")):
         for example, place in _places(array):
-            gaps.setdefault(example, _described(task, name, array, example, place))
-    is_learned = partial(_is_learned, task, model, part, differentiate)
+            gaps.setdefault(example, _describe_value(task, name, array, example, place))
+    is_learned = partial(_has_finite_loss, task, model, part, differentiate)
     for example in sorted(gaps)[:_TRIED]:
-        batch = mapped(partial(_one, example, batch_of(model) or 1), tuple(examples))
-        if not is_learned(batch) and is_learned(mapped(_filled, batch)):
+        batch = map_structure(
+            partial(_repeat_example, example, fixed_batch_size(model) or 1), tuple(examples)
+        )
+        if not is_learned(batch) and is_learned(map_structure(_filled, batch)):
             raise _has_no_loss(task, part, example, gaps[example])
 
 
@@ -64,19 +66,19 @@ def check_finite(task: Task, part: str, indices: NDArray[np.int32]) -> None:
     for name, array in (*named_leaves(x, "x"), *named_leaves(y, "y")):
         if first := min(_places(np.asarray(array)[indices]), default=None):
             example = int(indices[first[0]])
-            what = _described(task, name, array, example, first[1])
+            what = _describe_value(task, name, array, example, first[1])
             raise _has_no_loss(task, part, example, what)
 
 
 def _has_no_loss(task: Task, part: str, example: int, what: str) -> UserError:
     return UserError(
-        f"{example_with(task, part, example, what)}, so its loss is not a number. Fill in the "
+        f"{describe_example(task, part, example, what)}, so its loss is not a number. Fill in the "
         "value, or remove the example. For a data frame: fl.read_frame(frame, target=…, "
         "fill='mean')."
     )
 
 
-def example_with(task: Task, part: str, example: int, what: str) -> str:
+def describe_example(task: Task, part: str, example: int, what: str) -> str:
     """Returns the beginning of a message about a value in an example. If a client trains on the
     example, the message names the client.
     """
@@ -109,7 +111,7 @@ def _places(array: Leaf) -> Iterator[tuple[int, int]]:
                 yield start + int(wrong[:, column].argmax()), column
 
 
-def _described(task: Task, name: str, array: Leaf, example: int, place: int) -> str:
+def _describe_value(task: Task, name: str, array: Leaf, example: int, place: int) -> str:
     """Returns a text with the value and its place."""
     own = np.asarray(array[example : example + 1])[0]
     value = f"{float(own.reshape(-1)[place]):g}".replace("nan", "NaN").replace("inf", "infinity")
@@ -123,7 +125,7 @@ def _described(task: Task, name: str, array: Leaf, example: int, place: int) -> 
     return f"{value} in {name}, column {place if columns is None else repr(columns[place])}"
 
 
-def _one(example: int, times: int, array: Leaf) -> NDArray[Any]:
+def _repeat_example(example: int, times: int, array: Leaf) -> NDArray[Any]:
     """Returns a batch of only this example."""
     return np.repeat(np.asarray(array[example : example + 1]), times, axis=0)
 
@@ -135,7 +137,7 @@ def _filled(array: NDArray[Any]) -> NDArray[Any]:
     return np.asarray(np.nan_to_num(array, posinf=0.0, neginf=0.0))
 
 
-def _is_learned(
+def _has_finite_loss(
     task: Task, model: keras.Model, part: str, differentiate: LossAndGradients, batch: Nested
 ) -> bool:
     """Returns whether the loss of a batch is finite. For training examples, the gradients must be
@@ -143,7 +145,7 @@ def _is_learned(
     """
     import keras
 
-    x, y = mapped(keras.ops.convert_to_tensor, batch)
+    x, y = map_structure(keras.ops.convert_to_tensor, batch)
     values = [variable.value for variable in model.trainable_variables]
 
     def loss_of(values: Nested) -> Tensor:

@@ -12,16 +12,27 @@ from fluffle.schemas import UserError
 from fluffle.worker.data import earlier
 from fluffle.worker.data.data_frames import (
     as_float32,
+    coerce_numeric,
     column_names,
     columns_at,
     differences,
     matching_places,
-    numeric,
 )
-from fluffle.worker.data.declared_classes import columns_of, in_classes, in_columns, renumbered
-from fluffle.worker.data.description import Described, Description, described
-from fluffle.worker.data.description_diff import compare, refuse
-from fluffle.worker.data.nested_arrays import Examples, is_structured, leaves, mapped, named_leaves
+from fluffle.worker.data.declared_classes import (
+    columns_of,
+    renumber_labels,
+    select_columns,
+    to_class_numbers,
+)
+from fluffle.worker.data.description import Described, Description, with_description
+from fluffle.worker.data.description_diff import compare, refuse_differences
+from fluffle.worker.data.nested_arrays import (
+    Examples,
+    is_structured,
+    leaves,
+    map_structure,
+    named_leaves,
+)
 from fluffle.worker.data.raw_table import Encoded
 from fluffle.worker.data.reader_log import JOURNAL
 from fluffle.worker.data.reading_context import check_may_learn
@@ -38,7 +49,7 @@ def description_of(examples: tuple[Nested, Nested]) -> Description:
         return examples.description
     x, y = examples
     is_taken_apart = any(map(JOURNAL.origins.knows, (*leaves(x), *leaves(y))))
-    known = earlier.of_arrays(x, y) if is_taken_apart else Description()
+    known = earlier.describe_arrays(x, y) if is_taken_apart else Description()
     return replace(known, columns=columns_of(x), targets=columns_of(y))
 
 
@@ -49,13 +60,13 @@ def has_names(examples: Examples) -> bool:
     return any([own.line, own.columns, own.targets, own.classes, *map(columns_of, arrays)])
 
 
-def encoded_of(examples: Examples) -> Encoded | None:
+def encoded_table_of(examples: Examples) -> Encoded | None:
     """Returns the table from which a reader has encoded exactly these inputs, if there is one."""
     own = description_of(examples)
     return own.encoded if own.encoded and own.gives(examples.x) else None
 
 
-def aligned(
+def align_examples(
     given: Examples,
     training: Examples,
     columns: tuple[str, ...] | None,
@@ -70,25 +81,27 @@ def aligned(
     other = description_of(training)
     found = compare(own, other, source, TRAINING)
     _check_learning(own, other, source)
-    refuse(found, "encoding", "units")
+    refuse_differences(found, "encoding", "units")
     if classes is None:
-        refuse(found, "target")
+        refuse_differences(found, "target")
     if columns is None or is_structured(given.x):
-        x, y = in_order_of(given, training, source)
+        x, y = align_columns(given, training, source)
         names = own.columns if x is given.x else other.columns
     else:
-        x = in_columns(given.x, own.columns, columns, source)
+        x = select_columns(given.x, own.columns, columns, source)
         names = own.columns if x is given.x else columns
         x = as_float32(x, f"{source}: x") if column_names(x) else x
-        y = in_order_of(described(None, given.y, replace(own, columns=())), training, source).y
+        y = align_columns(
+            with_description(None, given.y, replace(own, columns=())), training, source
+        ).y
     x, y = _numeric(x), _numeric(y)
     to_learn = classes or other.classes
     if own.classes and to_learn and not is_structured(y):
-        y = renumbered(y, own.classes, to_learn, source)
+        y = renumber_labels(y, own.classes, to_learn, source)
         own = replace(own, classes=to_learn)
     if classes is not None and not is_structured(y):
-        y = in_classes(y, classes, source)
-    return described(x, y, replace(own, columns=names))
+        y = to_class_numbers(y, classes, source)
+    return with_description(x, y, replace(own, columns=names))
 
 
 def _check_learning(own: Description, training: Description, source: str) -> None:
@@ -111,7 +124,7 @@ def joined_description(parts: Mapping[str, Description]) -> Description:
     for name, own in parts.items():
         if own.table is not None:
             check_may_learn(own.table, name)
-        refuse(compare(own, first, name, first_name), "encoding")
+        refuse_differences(compare(own, first, name, first_name), "encoding")
         if (own.groups is None) != (first.groups is None):
             raise UserError(f"only one of {first_name} and {name} has groups. Give both group=.")
     encoded = Encoded.joined([own.encoded for own in parts.values()])
@@ -128,7 +141,7 @@ def joined_description(parts: Mapping[str, Description]) -> Description:
     )
 
 
-def in_order_of(given: Examples, training: Examples, source: str) -> Examples:
+def align_columns(given: Examples, training: Examples, source: str) -> Examples:
     """Returns the examples with the training examples' order of columns."""
     own = description_of(given)
     other = description_of(training)
@@ -145,7 +158,7 @@ def _each_reordered(values: Nested, training: Nested, source: str) -> Nested:
         return values
     in_training = dict(named_leaves(training, ""))
     arrays = [
-        in_order_of(Examples(array, None), Examples(in_training.get(name), None), source).x
+        align_columns(Examples(array, None), Examples(in_training.get(name), None), source).x
         for name, array in named_leaves(values, "")
     ]
     return _with_leaves(values, arrays)
@@ -166,11 +179,11 @@ def _reordered(
 
 
 def _numeric(values: Nested) -> Nested:
-    return _with_leaves(values, [*map(numeric, leaves(values))])
+    return _with_leaves(values, [*map(coerce_numeric, leaves(values))])
 
 
 def _with_leaves(values: Nested, arrays: list[Leaf]) -> Nested:
     if all(new is old for new, old in zip(arrays, leaves(values), strict=True)):
         return values
     remaining = iter(arrays)
-    return mapped(lambda _: next(remaining), values)
+    return map_structure(lambda _: next(remaining), values)

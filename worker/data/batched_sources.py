@@ -16,8 +16,14 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from fluffle.schemas import UserError
-from fluffle.worker.data.description import Batching, Description, described
-from fluffle.worker.data.nested_arrays import Examples, count_of, leaves, mapped, no_targets
+from fluffle.worker.data.description import Batching, Description, with_description
+from fluffle.worker.data.nested_arrays import (
+    Examples,
+    count_examples,
+    leaves,
+    map_structure,
+    no_targets,
+)
 from fluffle.worker.type_aliases import Leaf, Nested
 
 if TYPE_CHECKING:
@@ -45,7 +51,7 @@ def have_only_inputs(data: Any, part: str) -> bool:
     return not isinstance(batch, Sequence)
 
 
-def out_of_batches(
+def batches_to_arrays(
     data: Any, part: str, again: Callable[[], Any] | None, only_inputs: bool = False
 ) -> Examples:
     """Returns the examples of all batches as arrays (x, y), in an order that is the same in
@@ -62,7 +68,7 @@ def out_of_batches(
         raise NoBatches(f"{part} returned a {type(data).__name__} that has no batches")
     try:
         x, y = (
-            mapped(lambda *arrays: np.concatenate(arrays), *column)
+            map_structure(lambda *arrays: np.concatenate(arrays), *column)
             for column in zip(*batches, strict=True)
         )
     except ValueError as error:
@@ -70,20 +76,20 @@ def out_of_batches(
             f"{part} returned batches whose examples differ in shape. Pad or cut the examples to "
             f"one length ({error})."
         ) from None
-    batching = Batching(max(count_of(targets) for _, targets in batches), count_of(y))
+    batching = Batching(max(count_examples(targets) for _, targets in batches), count_examples(y))
     description = Description(batchings=() if _has_single_examples(data) else (batching,))
     del batches  # free this memory before the next copy is made
     digests = _digests(x, y)
     first_batch = _digests(*next(_pairs(data, part, only_inputs)))
     if not set(first_batch) <= set(digests):
-        raise _changing(data, part)
+        raise _unstable_data_error(data, part)
     # With cache(), a shuffled data set repeats its order here, but not in the next process.
     may_be_fixed = first_batch == digests[: len(first_batch)] and "Shuffle" not in _steps(data)
     if again and may_be_fixed and _has_order(_pairs(again(), part, only_inputs), digests):
-        return described(x, y, description)
+        return with_description(x, y, description)
     order = sorted(range(len(digests)), key=digests.__getitem__)
-    x, y = (mapped(lambda array: array[order], half) for half in (x, y))
-    return described(x, y, description)
+    x, y = (map_structure(lambda array: array[order], half) for half in (x, y))
+    return with_description(x, y, description)
 
 
 def _has_order(batches: Iterator[tuple[Nested, Nested]], digests: Sequence[bytes]) -> bool:
@@ -105,7 +111,7 @@ def _steps(data: Any) -> str:
     return " ".join(type(step).__name__ for step in steps)
 
 
-def _changing(data: Any, part: str) -> UserError:
+def _unstable_data_error(data: Any, part: str) -> UserError:
     """Returns the error for batches that have other examples on a second reading."""
     remedy = "If the cause is random augmentation, move the augmentation into the model, as layers."
     steps = _steps(data)
@@ -129,19 +135,19 @@ def _pairs(data: Any, part: str, only_inputs: bool) -> Iterator[tuple[Nested, Ne
 
 def _batches(data: Any, part: str) -> Iterator[Any]:
     if hasattr(data, "element_spec"):
-        return _of_tensorflow(data, part)
+        return _tf_batches(data, part)
     if not hasattr(data, "num_batches"):
         return iter(data)
     if data.num_batches is None:
-        raise _endless(data, part)
+        raise _endless_data_error(data, part)
     return (data[index] for index in range(data.num_batches))
 
 
-def _of_tensorflow(data: Any, part: str) -> Iterator[Any]:
+def _tf_batches(data: Any, part: str) -> Iterator[Any]:
     import tensorflow as tf
 
     if data.cardinality() == tf.data.INFINITE_CARDINALITY:
-        raise _endless(data, part)
+        raise _endless_data_error(data, part)
     specs = tf.nest.flatten(data.element_spec)
     if not all(isinstance(spec, tf.TensorSpec) for spec in specs):
         raise UserError(
@@ -161,7 +167,7 @@ def _has_single_examples(data: Any) -> bool:
     return any(spec.shape.rank == 0 for spec in tf.nest.flatten(data.element_spec))
 
 
-def _endless(data: Any, part: str) -> UserError:
+def _endless_data_error(data: Any, part: str) -> UserError:
     return UserError(
         f"{part} returned a {type(data).__name__} that never ends. Remove repeat(). If the data "
         "do not fit into memory, write a StreamedTask."
@@ -174,7 +180,7 @@ def _pair(batch: Any, part: str) -> tuple[Nested, Nested]:
         if isinstance(batch, Sequence):
             of = f"{len(batch)} parts"
         raise UserError(f"{part} returned batches of {of}. Each batch must be (x, y).")
-    return mapped(_array, batch[0]), mapped(_array, batch[1])
+    return map_structure(_array, batch[0]), map_structure(_array, batch[1])
 
 
 def _array(values: Any) -> Leaf:
@@ -201,7 +207,7 @@ def _digests(x: Nested, y: Nested) -> list[bytes]:
     arrays = [*leaves(x), *leaves(y)]
     return [
         blake2b(b"".join(_bytes(array[row]) for array in arrays), digest_size=16).digest()
-        for row in range(count_of(y))
+        for row in range(count_examples(y))
     ]
 
 

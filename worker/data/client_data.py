@@ -16,7 +16,7 @@ from fluffle.schemas import UserError
 from fluffle.schemas.metadata.table_encoding import Encoding, TableFormat
 from fluffle.worker.data.alignment import description_of, joined_description
 from fluffle.worker.data.batched_sources import are_batches
-from fluffle.worker.data.column_summaries import doubts_about_clients
+from fluffle.worker.data.column_summaries import client_skew_warnings
 from fluffle.worker.data.data_frames import (
     as_array,
     column_names,
@@ -24,22 +24,22 @@ from fluffle.worker.data.data_frames import (
     differences,
     matching_places,
 )
-from fluffle.worker.data.declared_classes import columns_of, in_columns
-from fluffle.worker.data.description import Description, Division, checksum_of, described
+from fluffle.worker.data.declared_classes import columns_of, select_columns
+from fluffle.worker.data.description import Description, Division, checksum_of, with_description
 from fluffle.worker.data.file_cells import FileCells
 from fluffle.worker.data.folds import Fold, fold_of
 from fluffle.worker.data.groups import (
     are_same,
-    doubts_about_sharing,
-    doubts_about_size,
-    within_clients,
+    group_size_warnings,
+    qualify_groups,
+    shared_group_warnings,
 )
 from fluffle.worker.data.nested_arrays import Examples
 from fluffle.worker.data.raw_table import Encoded
 from fluffle.worker.data.reader_log import JOURNAL
 from fluffle.worker.data.reading_context import check_may_learn, only_validates
 from fluffle.worker.data.splits import Mask, Split
-from fluffle.worker.data.timestamps import as_times, doubts_about_times
+from fluffle.worker.data.timestamps import as_times, time_warnings
 
 #: An array with pictures has at least this number of axes.
 _OF_PICTURE = 3
@@ -118,7 +118,7 @@ class ClientData:
             raise UserError("shared_groups= is True or False")
         for name in ("groups", "times"):
             if (values := getattr(self, name)) is not None:
-                object.__setattr__(self, name, one_for_each(values, len(self.y), name))
+                object.__setattr__(self, name, per_example_array(values, len(self.y), name))
         description = self._description
         JOURNAL.announce(description)
         JOURNAL.origins.add(description, self.x, self.y, self.owners)
@@ -155,7 +155,7 @@ class ClientData:
         """Returns names that are equal only for the same group."""
         if groups is None or self.owners is None or self.shared_groups is not False:
             return groups
-        return within_clients(groups, self.owners, self.clients)
+        return qualify_groups(groups, self.owners, self.clients)
 
     @classmethod
     def of(
@@ -181,8 +181,8 @@ class ClientData:
         """
         data = cls.joined(clients, classes, columns)
         empty = [str(name) for name in clients if str(name) not in data.clients]
-        about_columns = doubts_about_clients(data._description, data.x, data.owners)
-        doubts = (*about_columns, *data.doubts_about_scale(), *doubts_about_empty(empty))
+        about_columns = client_skew_warnings(data._description, data.x, data.owners)
+        doubts = (*about_columns, *data.doubts_about_scale(), *empty_client_warnings(empty))
         if not doubts:
             return data
         return replace(data, understood=f"{_OF}: {'; '.join(doubts)}", doubts=doubts)
@@ -200,20 +200,20 @@ class ClientData:
         inputs = {}
         targets = {}
         for name, pair in clients.items():
-            x, y = _halves(name, pair)
+            x, y = _inputs_and_targets(name, pair)
             if np.ma.is_masked(x) or np.ma.is_masked(y):
                 raise UserError(f"{name}: an array has masked values. Fill them with .filled(…).")
             if _is_empty(x) and _is_empty(y):
                 continue
             inputs[name] = (
-                x if columns is None else in_columns(x, columns_of(x), columns, str(name))
+                x if columns is None else select_columns(x, columns_of(x), columns, str(name))
             )
             targets[name] = y
         if not inputs:
             raise UserError("none of these clients has an example")
         whole = joined_description({str(name): description_of(clients[name]) for name in inputs})
-        x_parts = _matched(inputs, "x")
-        y_parts = _matched(targets, "y")
+        x_parts = _align_clients(inputs, "x")
+        y_parts = _align_clients(targets, "y")
         for name in inputs:
             _check(name, x_parts[name], y_parts[name])
         encoded = whole.encoded if columns is None or tuple(columns) == whole.columns else None
@@ -268,7 +268,7 @@ class ClientData:
                 f"{whose.shape}"
             )
         names, owners = np.unique(whose, return_inverse=True)
-        order = sorted(range(len(names)), key=lambda i: in_order(str(names[i])))
+        order = sorted(range(len(names)), key=lambda i: natural_sort_key(str(names[i])))
         places = np.argsort(order).astype(np.int32)
         clients = tuple(str(names[i]) for i in order)
         return cls(x, y, places[owners], clients, classes, columns=columns)
@@ -276,7 +276,7 @@ class ClientData:
     @property
     def examples(self) -> Examples:
         """The inputs and targets, as ``Task.dataset`` and ``Task.test`` must return them."""
-        return described(self.x, self.y, self._description)
+        return with_description(self.x, self.y, self._description)
 
     @property
     def rows(self) -> Rows:
@@ -340,7 +340,7 @@ class ClientData:
         if of_run.count:
             test, fold, folds = None, of_run.number, of_run.count
         count = len(self.y)
-        groups = self.groups if groups is None else one_for_each(groups, count, "groups")
+        groups = self.groups if groups is None else per_example_array(groups, count, "groups")
         has_same = groups is not None and self.groups is not None and are_same(groups, self.groups)
         used_seeds = self.division.seeds if has_same else ()
         split = Split(test, seed, stratify, stable, fold, folds, used_seeds)
@@ -361,7 +361,7 @@ class ClientData:
             facts.append(f"{lost:,} of the clients have only test examples")
         doubts += self._doubts_about_groups(groups, stable)
         if of_run.assessed is None and (groups is not None or times is not None):
-            doubts += split.doubts_about_shares(
+            doubts += split.share_warnings(
                 held_out[used], owners[used], self.clients, _at(distinct, used)
             )
         doubts = [doubt for doubt in doubts if doubt not in self._doubts_of_reader]
@@ -382,22 +382,22 @@ class ClientData:
         self, given: ArrayLike | None, form: str | None
     ) -> tuple[NDArray[Any] | None, list[str]]:
         """Returns the times of a split, and the warnings about them."""
-        cells = self.times if given is None else one_for_each(given, len(self.y), "times")
+        cells = self.times if given is None else per_example_array(given, len(self.y), "times")
         are_read = given is None and cells is not None and cells.dtype.kind == "f"
         if form is not None and (cells is None or are_read):
             raise UserError("split(): time_format= needs times=. For a column, give it the reader.")
         if cells is None:
             return None, []
         times = as_times(cells, "times=", form)
-        return times, [] if form or are_read else [*doubts_about_times(cells, times, "times=")]
+        return times, [] if form or are_read else [*time_warnings(cells, times, "times=")]
 
     def _doubts_about_groups(self, groups: NDArray[Any] | None, stable: bool) -> Iterator[str]:
         if groups is None:
             return
-        yield from doubts_about_size(groups)
+        yield from group_size_warnings(groups)
         # In a stable split, equal names have the same side in any case.
         if not stable and self.owners is not None and self.shared_groups is None:
-            yield from doubts_about_sharing(groups, self.owners)
+            yield from shared_group_warnings(groups, self.owners)
 
     def _parts(self, training: Mask, held_out: Mask) -> tuple[ClientData, ClientData]:
         if self.encoded is not None and self.encoded.gives(self.x):
@@ -481,7 +481,7 @@ class Rows(list[dict[str, Any]]):
         return all([row.get(name) for row in self] == own.tolist() for name, own in paths.items())
 
 
-def doubts_about_empty(clients: Sequence[str]) -> list[str]:
+def empty_client_warnings(clients: Sequence[str]) -> list[str]:
     """Returns the warning that these clients have no examples, if there are any."""
     if not clients:
         return []
@@ -495,7 +495,7 @@ def _at(values: NDArray[Any] | None, chosen: NDArray[np.bool_]) -> NDArray[Any] 
     return None if values is None else values[chosen]
 
 
-def one_for_each(values: ArrayLike, count: int, name: str) -> NDArray[Any]:
+def per_example_array(values: ArrayLike, count: int, name: str) -> NDArray[Any]:
     """Returns the argument ``name`` as an array with this length."""
     array = np.asarray(values)
     if array.shape != (count,):
@@ -506,7 +506,7 @@ def one_for_each(values: ArrayLike, count: int, name: str) -> NDArray[Any]:
     return array
 
 
-def _halves(client: str, pair: Any) -> tuple[Any, Any]:
+def _inputs_and_targets(client: str, pair: Any) -> tuple[Any, Any]:
     """Returns a client's inputs and targets. Raises: UserError if its data are no pair."""
     if not are_batches(pair):
         with suppress(TypeError, ValueError):
@@ -530,7 +530,7 @@ def _first_names(parts: Mapping[str, Any]) -> tuple[str, ...]:
     return next(filter(None, map(column_names, parts.values())), ())
 
 
-def _matched(parts: Mapping[str, Any], what: str) -> dict[str, NDArray[Any]]:
+def _align_clients(parts: Mapping[str, Any], what: str) -> dict[str, NDArray[Any]]:
     """Returns each client's inputs or targets as an array, with the columns in one order.
 
     what: "x" or "y". Raises: UserError if the arrays do not fit together.
@@ -572,7 +572,7 @@ def _has_fractions(x: NDArray[Any], chosen: NDArray[np.bool_]) -> bool:
     return any((x[i] != np.rint(x[i])).any() for i in np.flatnonzero(chosen))
 
 
-def in_order(name: str) -> list[tuple[int, str]]:
+def natural_sort_key(name: str) -> list[tuple[int, str]]:
     """Returns a sort key for names that contain numbers: site-2 comes before site-10."""
     pieces = re.split(r"(\d+)", name)
     return [(int(piece), "") if piece.isdecimal() else (-1, piece) for piece in pieces]

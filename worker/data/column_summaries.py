@@ -23,13 +23,13 @@ MAX_CLIENTS = 100
 _MAX_DOUBTS = 6
 
 
-def summarised(description: Description, x: Nested) -> Description:
+def with_summaries(description: Description, x: Nested) -> Description:
     """Returns the description with the summaries of these inputs, if they are a table."""
     table = _table(description, x)
     return description if table is None else replace(description, summaries=_summaries(table))
 
 
-def doubts_about_clients(
+def client_skew_warnings(
     description: Description, x: Nested, owners: NDArray[Any] | None
 ) -> Iterator[str]:
     """Yields a warning for each of the first columns whose values differ at some client."""
@@ -42,10 +42,10 @@ def doubts_about_clients(
         for name, summary in _summaries(table.only(owners == number)).items():
             if summary.count >= 2 * MIN_VALUES:
                 columns.setdefault(name, {})[client] = summary
-    yield from islice(_doubts(columns), _MAX_DOUBTS)
+    yield from islice(_outlier_warnings(columns), _MAX_DOUBTS)
 
 
-def _doubts(columns: dict[str, dict[str, ColumnSummary]]) -> Iterator[str]:
+def _outlier_warnings(columns: dict[str, dict[str, ColumnSummary]]) -> Iterator[str]:
     for name, by_client in columns.items():
         varies = any(one.deviation or one.words for one in by_client.values())
         if varies and (found := [*outliers(name, by_client)]):

@@ -10,11 +10,11 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fluffle.schemas import UserError
-from fluffle.worker.data.alignment import description_of, in_order_of, joined_description
-from fluffle.worker.data.column_summaries import doubts_about_clients
-from fluffle.worker.data.description import Description, described
-from fluffle.worker.data.description_diff import compare, refuse
-from fluffle.worker.data.nested_arrays import Examples, count_of, mapped
+from fluffle.worker.data.alignment import align_columns, description_of, joined_description
+from fluffle.worker.data.column_summaries import client_skew_warnings
+from fluffle.worker.data.description import Description, with_description
+from fluffle.worker.data.description_diff import compare, refuse_differences
+from fluffle.worker.data.nested_arrays import Examples, count_examples, map_structure
 from fluffle.worker.data.reader_log import JOURNAL
 
 
@@ -29,19 +29,20 @@ def joined_examples(parts: Mapping[str, Examples], source: str) -> tuple[Example
     whole = replace(joined_description(each), classes=_common_classes(each), batchings=batchings)
     try:
         alike = [
-            in_order_of(one, first, f"{source}[{name!r}]")._asdict() for name, one in parts.items()
+            align_columns(one, first, f"{source}[{name!r}]")._asdict()
+            for name, one in parts.items()
         ]
-        x, y = mapped(lambda *arrays: np.concatenate(arrays), *alike).values()
+        x, y = map_structure(lambda *arrays: np.concatenate(arrays), *alike).values()
     except UserError:
         raise
     except (ValueError, KeyError, TypeError) as error:
         raise UserError(f"{source}: the clients' examples differ in shape ({error})") from None
-    sizes = [count_of(part.y) for part in parts.values()]
+    sizes = [count_examples(part.y) for part in parts.values()]
     owners = np.repeat(np.arange(len(sizes), dtype=np.int32), sizes)
     JOURNAL.origins.add(whole, owners=owners)
-    if doubts := "; ".join(doubts_about_clients(whole, x, owners)):
+    if doubts := "; ".join(client_skew_warnings(whole, x, owners)):
         whole = replace(whole, line=f"{source}: {doubts}", has_doubts=True)
-    return described(x, y, whole), owners
+    return with_description(x, y, whole), owners
 
 
 def _common_classes(each: Mapping[str, Description]) -> tuple[str, ...] | None:
@@ -50,5 +51,5 @@ def _common_classes(each: Mapping[str, Description]) -> tuple[str, ...] | None:
     """
     fullest = max(each, key=lambda name: len(each[name].classes or ()))
     for name, own in each.items():
-        refuse(compare(own, each[fullest], name, fullest), "classes")
+        refuse_differences(compare(own, each[fullest], name, fullest), "classes")
     return each[fullest].classes or None

@@ -8,7 +8,7 @@ from typing import Any, Protocol
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
-from fluffle.plugins.registry import PARTITION, guarded
+from fluffle.plugins.registry import PARTITION, call_plugin
 from fluffle.schemas import UserError
 from fluffle.schemas.tables.task_and_partition import PartitionTable
 
@@ -48,7 +48,7 @@ def custom_partition(
     """Returns the indices of each client's examples in the user's partition."""
     name = table.kind
     made = PARTITION.make(name, table.parameters, code)
-    parts = guarded(
+    parts = call_plugin(
         f"partition {name}",
         made,
         lambda: [np.asarray(part) for part in made.split(labels, clients, rng, owners)],

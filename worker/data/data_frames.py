@@ -98,7 +98,7 @@ def differences(names: Sequence[str], wanted: Sequence[str]) -> str:
     return " and ".join(phrases) or "has a column name twice"
 
 
-def numeric(frame: Leaf) -> Leaf:
+def coerce_numeric(frame: Leaf) -> Leaf:
     """If NumPy has no common type for a data frame or a series of numbers, returns it with float32.
     Missing values become NaN. Anything that is not such a frame stays unchanged.
     """
@@ -145,7 +145,7 @@ def as_array(values: Any, source: str) -> NDArray[Any]:
     source: the name of the values in an error message.
     """
     try:
-        array = np.asarray(numeric(values))
+        array = np.asarray(coerce_numeric(values))
     except ValueError:
         raise UserError(f"{source} has examples of different lengths. Pad them.") from None
     if array.dtype.hasobject and all(isinstance(cell, str) for cell in array.flat):
@@ -158,14 +158,14 @@ def as_array(values: Any, source: str) -> NDArray[Any]:
 def as_float32(frame: Leaf, source: str) -> NDArray[np.float32]:
     """Returns a data frame as an array. Raises: UserError if a column has no numbers."""
     try:
-        return np.asarray(numeric(frame)).astype(np.float32)
+        return np.asarray(coerce_numeric(frame)).astype(np.float32)
     except (TypeError, ValueError):
         raise _not_numbers(frame, source) from None
 
 
 def _not_numbers(values: Any, source: str) -> UserError:
     for place, name in enumerate(column_names(values)):
-        if np.asarray(numeric(columns_at(values, [place]))).dtype.kind not in "biuf":
+        if np.asarray(coerce_numeric(columns_at(values, [place]))).dtype.kind not in "biuf":
             return UserError(
                 f"{source} has the column {name!r}, whose cells are not numbers. List the other "
                 "columns in columns=[…], or read the frame with fl.read_frame(frame, target=…, "

@@ -14,7 +14,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from fluffle.base.errors import nearest
+from fluffle.base.errors import closest_name
 from fluffle.schemas import UserError
 from fluffle.worker.data import earlier
 from fluffle.worker.data.data_frames import column_names, columns_at
@@ -24,7 +24,7 @@ from fluffle.worker.data.spellings import PART, ClassOrder, are_numbers, in_clas
 from fluffle.worker.type_aliases import Nested
 
 
-def numbered(
+def encode_classes(
     words: NDArray[Any],
     classes: Sequence[str] | None,
     source: str,
@@ -73,10 +73,10 @@ def _found_classes(names: set[str], source: str, target: str, order: ClassOrder)
     return own if known == own else earlier.classes_as_in_training(known, own, order)
 
 
-def doubts_about_numbers(
+def numbering_warnings(
     names: Iterable[str], known: tuple[str, ...], order: ClassOrder, argument: str
 ) -> Iterator[str]:
-    """Yields a warning if ``numbered`` has given these classes other numbers than their own."""
+    """Yields a warning if ``encode_classes`` gives these classes other numbers than their own."""
     own = in_class_order({*names}, order)
     if own != known[: len(own)]:
         yield (
@@ -103,7 +103,7 @@ def columns_of(x: Nested) -> tuple[str, ...]:
     return column_names(x) or JOURNAL.origins.of(x).columns
 
 
-def in_columns(x: Nested, names: Sequence[str], columns: Sequence[str], source: str) -> Nested:
+def select_columns(x: Nested, names: Sequence[str], columns: Sequence[str], source: str) -> Nested:
     """Returns the inputs with exactly these columns, in this order.
 
     If the ``names`` of the inputs' columns are known, they are selected by name. Another array
@@ -120,7 +120,7 @@ def in_columns(x: Nested, names: Sequence[str], columns: Sequence[str], source: 
     place_of = {name: place for place, name in enumerate(names)}
     for name in columns:
         if name not in place_of:
-            near = nearest(name, names)
+            near = closest_name(name, names)
             meant = f". Did you mean {near!r}?" if near else "."
             raise UserError(
                 f"{source}: x has no column {name!r}{meant} Its columns: {', '.join(names)}"
@@ -128,14 +128,14 @@ def in_columns(x: Nested, names: Sequence[str], columns: Sequence[str], source: 
     return columns_at(x, [place_of[name] for name in columns])
 
 
-def in_classes(y: Nested, classes: Sequence[str], source: str) -> Nested:
+def to_class_numbers(y: Nested, classes: Sequence[str], source: str) -> Nested:
     """Converts names of classes to the classes' numbers. Numbers stay unchanged.
 
     Raises: UserError for a target that is not one of the classes.
     """
     labels = np.asarray(y)
     if labels.dtype.kind in "UO":
-        return numbered(labels.astype(np.str_), classes, source)[0]
+        return encode_classes(labels.astype(np.str_), classes, source)[0]
     wrong = np.argwhere(~((labels >= 0) & (labels < len(classes))))
     if len(wrong):
         label = labels[tuple(wrong[0])]
@@ -161,7 +161,7 @@ def owners_among(known: Sequence[str], names: Sequence[str], owners: NDArray[Any
     return np.take(np.array([number_of.get(name, -1) for name in names], np.int32), owners)
 
 
-def renumbered(y: Nested, names: Sequence[str], classes: Sequence[str], source: str) -> Nested:
+def renumber_labels(y: Nested, names: Sequence[str], classes: Sequence[str], source: str) -> Nested:
     """Returns the labels, converted to the class numbers of the training data.
 
     names: the classes of ``y``. classes: the classes of the training data. If a test file is read

@@ -96,7 +96,7 @@ class Described(Examples):
     description: Description | None = None
 
 
-def described(x: Nested, y: Nested, description: Description) -> Examples:
+def with_description(x: Nested, y: Nested, description: Description) -> Examples:
     """Returns examples that carry this description."""
     examples = Described(x, y)
     examples.description = description

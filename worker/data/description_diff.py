@@ -13,7 +13,7 @@ from fluffle.base.errors import printable
 from fluffle.schemas import UserError
 from fluffle.schemas.metadata.table_encoding import ColumnEncoding, ColumnSummary
 from fluffle.worker.data.description import Description
-from fluffle.worker.data.spellings import alike, are_numbers
+from fluffle.worker.data.spellings import are_numbers, spelling_key
 
 Aspect = Literal["encoding", "units", "columns", "target", "classes", "values"]
 
@@ -38,7 +38,7 @@ _REMEDIES: dict[Aspect, str] = {
 }
 
 
-class Difference(NamedTuple):
+class Mismatch(NamedTuple):
     """One way in which two descriptions disagree. As text, it ends with the usual remedy."""
 
     aspect: Aspect
@@ -48,32 +48,32 @@ class Difference(NamedTuple):
         return f"{self.sentence} {_REMEDIES.get(self.aspect, '')}".rstrip()
 
 
-def compare(own: Description, other: Description, name: str, other_name: str) -> list[Difference]:
+def compare(own: Description, other: Description, name: str, other_name: str) -> list[Mismatch]:
     """Returns the differences in all that both descriptions know."""
     phrases: dict[Aspect, str | None] = {
-        "encoding": _of_encodings(own, other, other_name),
-        "units": _of_units(own, other, other_name),
-        "columns": _of_columns(own, other, other_name),
-        "target": _of_targets(own, other),
-        "classes": _of_classes(own, other, other_name),
+        "encoding": _compare_encodings(own, other, other_name),
+        "units": _compare_units(own, other, other_name),
+        "columns": _compare_columns(own, other, other_name),
+        "target": _compare_targets(own, other),
+        "classes": _compare_classes(own, other, other_name),
     }
-    found = [Difference(aspect, f"{name}{text}.") for aspect, text in phrases.items() if text]
+    found = [Mismatch(aspect, f"{name}{text}.") for aspect, text in phrases.items() if text]
     for column, summary in own.summaries.items():
         if column in other.summaries and (
-            text := _of_values(summary, other.summaries[column], other_name)
+            text := _compare_values(summary, other.summaries[column], other_name)
         ):
-            found.append(Difference("values", f"{column} differs at {name}: {text}"))
+            found.append(Mismatch("values", f"{column} differs at {name}: {text}"))
     return found
 
 
-def refuse(differences: Iterable[Difference], *aspects: Aspect) -> None:
+def refuse_differences(differences: Iterable[Mismatch], *aspects: Aspect) -> None:
     """Raises: UserError for the first difference in one of these aspects."""
     for difference in differences:
         if difference.aspect in aspects:
             raise UserError(str(difference))
 
 
-def outliers(column: str, by_client: Mapping[str, ColumnSummary]) -> Iterator[Difference]:
+def outliers(column: str, by_client: Mapping[str, ColumnSummary]) -> Iterator[Mismatch]:
     """Compares each client's column with that of the median client, which one wrong one is not."""
     ranked = sorted(by_client, key=lambda one: (by_client[one].mean, sorted(by_client[one].words)))
     each = {client: Description(summaries={column: by_client[client]}) for client in ranked}
@@ -82,7 +82,7 @@ def outliers(column: str, by_client: Mapping[str, ColumnSummary]) -> Iterator[Di
         yield from compare(each[client], each[typical], client, typical)
 
 
-def _of_encodings(own: Description, other: Description, other_name: str) -> str | None:
+def _compare_encodings(own: Description, other: Description, other_name: str) -> str | None:
     if any(one.encoding is None and one.units is None for one in (own, other)):
         return None
     differing = sorted({column.name for column in _encoded(own) ^ _encoded(other)})
@@ -100,7 +100,7 @@ def _encoded(description: Description) -> set[ColumnEncoding]:
     return {column for column in columns if column != ColumnEncoding(name=column.name)}
 
 
-def _of_units(own: Description, other: Description, other_name: str) -> str | None:
+def _compare_units(own: Description, other: Description, other_name: str) -> str | None:
     if own.units is None or other.units is None or own.units == other.units:
         return None
     return (
@@ -109,7 +109,7 @@ def _of_units(own: Description, other: Description, other_name: str) -> str | No
     )
 
 
-def _of_columns(own: Description, other: Description, other_name: str) -> str | None:
+def _compare_columns(own: Description, other: Description, other_name: str) -> str | None:
     names, others = ([*map(str.casefold, one.columns)] for one in (own, other))
     if not (names and others) or names == others:
         return None
@@ -117,7 +117,7 @@ def _of_columns(own: Description, other: Description, other_name: str) -> str | 
     return f" has {what} {_listed(own.columns)}, but {other_name} has {_listed(other.columns)}"
 
 
-def _of_targets(own: Description, other: Description) -> str | None:
+def _compare_targets(own: Description, other: Description) -> str | None:
     if own.classes is None or other.classes is None or bool(own.classes) == bool(other.classes):
         return None
     classes = own.classes or other.classes
@@ -127,14 +127,14 @@ def _of_targets(own: Description, other: Description) -> str | None:
     return f": the targets are the classes {_listed(classes)} in one file, but numbers in the other"
 
 
-def _of_classes(own: Description, other: Description, other_name: str) -> str | None:
+def _compare_classes(own: Description, other: Description, other_name: str) -> str | None:
     names, others = own.classes or (), other.classes or ()
     if names[: len(others)] == others[: len(names)]:
         return None
     return f" numbers its classes as {_listed(names)}, but {other_name} as {_listed(others)}"
 
 
-def _of_values(own: ColumnSummary, other: ColumnSummary, other_name: str) -> str | None:
+def _compare_values(own: ColumnSummary, other: ColumnSummary, other_name: str) -> str | None:
     if own.words or other.words:
         extra, lacking = _only_in(own, other), _only_in(other, own)
         # With one word each, the column describes the client itself.
@@ -152,9 +152,11 @@ def _of_values(own: ColumnSummary, other: ColumnSummary, other_name: str) -> str
 
 def _only_in(own: ColumnSummary, other: ColumnSummary) -> list[str]:
     """Returns the frequent words that the other column lacks."""
-    known = {*map(alike, other.words)}
+    known = {*map(spelling_key, other.words)}
     least = max(_FREQUENT * own.count, MIN_VALUES / 2)
-    return sorted(word for word, n in own.words.items() if n >= least and alike(word) not in known)
+    return sorted(
+        word for word, n in own.words.items() if n >= least and spelling_key(word) not in known
+    )
 
 
 def _is_far(own: ColumnSummary, other: ColumnSummary) -> bool:

@@ -16,7 +16,7 @@ from fluffle.worker.data.spellings import ClassOrder, in_class_order
 from fluffle.worker.type_aliases import Nested
 
 
-def of_arrays(x: Nested, y: Nested) -> Description:
+def describe_arrays(x: Nested, y: Nested) -> Description:
     """Returns the description of a plain pair."""
     targets = JOURNAL.origins.of(y)
     each = [JOURNAL.origins.of(array) for array in (*leaves(y), *leaves(x))]

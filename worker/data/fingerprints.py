@@ -10,7 +10,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fluffle.schemas.metadata.provenance import ExampleFacts
-from fluffle.worker.data.nested_arrays import count_of, leaves, mapped
+from fluffle.worker.data.nested_arrays import count_examples, leaves, map_structure
 from fluffle.worker.type_aliases import Leaf, Nested
 
 #: Of a larger array, only evenly spaced examples are measured, because it may lie on a disk.
@@ -19,7 +19,7 @@ MAX_BYTES = 256 * 2**20
 
 def facts_of(x: Nested, y: Nested, owners: NDArray[Any] | None = None) -> ExampleFacts:
     """Returns the facts that follow from the arrays alone."""
-    count = count_of(x)
+    count = count_examples(x)
     inputs = [_sample(array) for array in leaves(x)]
     others = [_sample(array) for array in (*leaves(y), *([] if owners is None else [owners]))]
     digest = hashlib.sha256(str(count).encode())
@@ -27,7 +27,7 @@ def facts_of(x: Nested, y: Nested, owners: NDArray[Any] | None = None) -> Exampl
         digest.update(_bytes_of(array))
     return ExampleFacts(
         count=count,
-        inputs=mapped(_type_of, x),
+        inputs=map_structure(_type_of, x),
         client_count=0 if owners is None else len(np.unique(owners)),
         range=_range_of(inputs[0]),
         fingerprint=digest.hexdigest(),

@@ -9,11 +9,11 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fluffle.schemas import UserError
-from fluffle.worker.data.spellings import alike
+from fluffle.worker.data.spellings import spelling_key
 
 Array = NDArray[Any]
 
-#: How ``alike`` spells a missing value.
+#: How ``spelling_key`` spells a missing value.
 _NO_NAMES = {"", "nan", "none", "null", "<na>", "na", "n/a", "nat", "?", "-"}
 #: Stands between a client and the name of a group that only this client has.
 _WITHIN = "\x1f"
@@ -22,7 +22,7 @@ _MANY = 10
 _LARGER = 3
 
 
-def within_clients(groups: Array, owners: Array, clients: Sequence[str]) -> Array:
+def qualify_groups(groups: Array, owners: Array, clients: Sequence[str]) -> Array:
     """Returns names that differ between the clients."""
     whose = np.take(clients, owners) if clients else np.asarray(owners, np.str_)
     return np.char.add(np.char.add(whose, _WITHIN), groups.astype(np.str_))
@@ -49,7 +49,7 @@ def numbered_groups(groups: Array) -> tuple[Array, Array]:
 def _numbered(groups: Array) -> tuple[Array, Array]:
     spellings, rows = np.unique(groups.astype(np.str_), return_inverse=True)
     pieces = (spelling.rpartition(_WITHIN) for spelling in spellings.tolist())
-    forms = [client + mark + alike(name) for client, mark, name in pieces]
+    forms = [client + mark + spelling_key(name) for client, mark, name in pieces]
     names, places = np.unique(forms, return_inverse=True)
     return names, places[rows]
 
@@ -69,7 +69,7 @@ def count_common(groups: Array, others: Array) -> int:
     return len({*map(own_name, first)} & {*map(own_name, second)})
 
 
-def doubts_about_size(groups: Array) -> Iterator[str]:
+def group_size_warnings(groups: Array) -> Iterator[str]:
     """Yields a warning if the largest group may be the examples that have no identifier."""
     names, counts = np.unique(groups.astype(np.str_), return_counts=True)
     if len(names) < _MANY:
@@ -83,7 +83,7 @@ def doubts_about_size(groups: Array) -> Iterator[str]:
         )
 
 
-def doubts_about_sharing(groups: Array, owners: Array) -> Iterator[str]:
+def shared_group_warnings(groups: Array, owners: Array) -> Iterator[str]:
     """Yields a warning if several clients have the same name of a group."""
     _, places = _numbered(groups)
     pairs = np.unique(np.column_stack([places, owners]), axis=0)

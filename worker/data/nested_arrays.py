@@ -27,14 +27,14 @@ class Examples(NamedTuple):
     y: Nested
 
 
-def count_of(part: Nested) -> int:
+def count_examples(part: Nested) -> int:
     """Returns the number of examples in inputs or targets."""
     return len(next(leaves(part)))
 
 
 def no_targets(x: Nested) -> NDArray[np.float32]:
     """Returns the ``y`` of inputs without targets. It has no values, but counts the examples."""
-    return np.zeros((count_of(x), 0, 0), np.float32)
+    return np.zeros((count_examples(x), 0, 0), np.float32)
 
 
 def targets_or_none(y: Nested) -> Nested:
@@ -66,7 +66,7 @@ def named_leaves(part: Nested, name: str) -> Iterator[tuple[str, Leaf]]:
         yield from named_leaves(one, f"{name}[{key!r}]")
 
 
-def mapped(function: Callable[..., Leaf], part: Nested, *others: Nested) -> Nested:
+def map_structure(function: Callable[..., Leaf], part: Nested, *others: Nested) -> Nested:
     """Returns the function's result for each array, in the same structure.
 
     others: inputs or targets of the same structure. The function also gets their arrays.
@@ -74,8 +74,11 @@ def mapped(function: Callable[..., Leaf], part: Nested, *others: Nested) -> Nest
     if not is_structured(part):
         return function(part, *others)
     if isinstance(part, Mapping):
-        return {key: mapped(function, one, *(o[key] for o in others)) for key, one in part.items()}
-    return type(part)([mapped(function, *ones) for ones in zip(part, *others, strict=True)])
+        return {
+            key: map_structure(function, one, *(o[key] for o in others))
+            for key, one in part.items()
+        }
+    return type(part)([map_structure(function, *ones) for ones in zip(part, *others, strict=True)])
 
 
 def labels_of(y: Nested) -> NDArray[Any] | None:
@@ -97,6 +100,6 @@ def labels_of(y: Nested) -> NDArray[Any] | None:
     return classes if one_hot else None
 
 
-def are_measured(labels: NDArray[Any]) -> bool:
+def are_continuous(labels: NDArray[Any]) -> bool:
     """Returns whether the targets are measured values, as in a regression, and not classes."""
     return labels.dtype.kind == "f" and not np.array_equal(labels, np.floor(labels))

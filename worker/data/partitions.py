@@ -21,7 +21,7 @@ from numpy.typing import ArrayLike, NDArray
 from fluffle.schemas import UserError
 from fluffle.schemas.tables.task_and_partition import PartitionTable
 from fluffle.worker.data.custom_partition import custom_partition
-from fluffle.worker.data.nested_arrays import are_measured, count_of, labels_of
+from fluffle.worker.data.nested_arrays import are_continuous, count_examples, labels_of
 from fluffle.worker.type_aliases import Nested
 
 _log = logging.getLogger(__name__)
@@ -59,9 +59,9 @@ def partition(
     Raises: UserError if the data cannot be divided in this way.
     """
     own = labels_of(labels)
-    _check(table, count_of(labels), own, clients)
+    _check(table, count_examples(labels), own, clients)
     targets = np.zeros(0) if own is None else own
-    examples = count_of(labels)
+    examples = count_examples(labels)
     if owners is not None:
         _check_owners(np.asarray(owners), examples)
     rng = np.random.default_rng([seed, _STREAM])
@@ -108,7 +108,7 @@ def _check_owners(owners: NDArray[Any], examples: int) -> None:
         )
 
 
-def tell_of_others(owners: ArrayLike, clients: int) -> None:
+def log_unused_owners(owners: ArrayLike, clients: int) -> None:
     """If a natural partition has fewer clients than owners, log how many owners take part."""
     people = len(np.unique(np.asarray(owners)))
     if clients < people:
@@ -118,7 +118,7 @@ def tell_of_others(owners: ArrayLike, clients: int) -> None:
         )
 
 
-def held_out(
+def held_out_indices(
     examples: int, share: float, seed: int, owners: NDArray[Any] | None = None
 ) -> NDArray[np.int32]:
     """Returns the indices of the validation examples. If the examples have owners, ``share`` of
@@ -131,11 +131,11 @@ def held_out(
     whose = np.zeros(examples, np.int8) if owners is None else np.asarray(owners)
     _check_owners(whose, examples)
     rng = np.random.default_rng([seed, _HELD_OUT])
-    chosen = some_of_each(whose, rng, lambda counts: np.floor(counts * share + 1e-9))
+    chosen = sample_per_owner(whose, rng, lambda counts: np.floor(counts * share + 1e-9))
     return np.flatnonzero(chosen).astype(np.int32)
 
 
-def some_of_each(
+def sample_per_owner(
     owners: NDArray[Any], rng: np.random.Generator, many: Callable[[NDArray[Any]], NDArray[Any]]
 ) -> NDArray[np.bool_]:
     """Choose some of each owner's examples at random. Returns which examples were chosen.
@@ -167,7 +167,7 @@ def _check(
             "has several labels. Use 'natural', 'contiguous', 'iid' or 'power-law'. If the items "
             "of a PyTorch task have their label at another place, set label=."
         )
-    if table.kind in _BY_CLASS and targets is not None and are_measured(targets):
+    if table.kind in _BY_CLASS and targets is not None and are_continuous(targets):
         raise UserError(
             f"partition.kind = '{table.kind}' needs classes, but these targets are fractions, as "
             "in a regression. Use 'iid', 'shards' or 'similarity'. The last two sort the examples "
@@ -376,7 +376,7 @@ def _natural(owners: ArrayLike | None, clients: int) -> Parts:
     return np.split(mine, np.cumsum(counts)[:-1])[:clients]
 
 
-def noisy(x: Nested, parts: Sequence[Indices], noise: float, seed: int) -> NDArray[Any]:
+def add_feature_noise(x: Nested, parts: Sequence[Indices], noise: float, seed: int) -> NDArray[Any]:
     """Returns the inputs with noise for clients (feature skew). Each client has noisier inputs than
     the previous client.
 

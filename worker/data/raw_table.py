@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 from fluffle.base.errors import printable
 from fluffle.schemas import UserError
 from fluffle.schemas.metadata.table_encoding import Argument, ColumnEncoding, Encoding
-from fluffle.worker.data.spellings import categories_of, places_among
+from fluffle.worker.data.spellings import categories_of, category_indices
 
 #: The largest number of values that the categories of a table may become: 2 GiB.
 _MAX_VALUES = 2**29
@@ -84,9 +84,9 @@ class RawTable:
 
     def encoding(self) -> Encoding:
         """Returns the rules, completed with the values of these rows."""
-        return Encoding(columns=tuple(map(self._learnt, range(len(self.rules)))))
+        return Encoding(columns=tuple(map(self._learn_encoding, range(len(self.rules)))))
 
-    def _learnt(self, feature: int) -> ColumnEncoding:
+    def _learn_encoding(self, feature: int) -> ColumnEncoding:
         column, to_learn = self.rules[feature]
         if not to_learn:
             return column
@@ -148,18 +148,19 @@ class RawTable:
             if unknown := [f"{word!r} ({count:,}×)" for word, count, to in matches if to is None]:
                 known = printable(", ".join(column.categories or ()), 100)
                 yield (
-                    f"{column.name}: {_some(unknown)} is none of the categories {known}, and gets "
+                    f"{column.name}: {_format_names(unknown)} is none of the categories {known}, "
+                    "and gets "
                     "0 in each of them. Correct it, or list it in categories= or missing= of the "
                     "training data"
                 )
 
-    def respelled(self, encoding: Encoding) -> Iterator[str]:
+    def spelling_warnings(self, encoding: Encoding) -> Iterator[str]:
         """Yields a warning for each column that has other spellings of its categories."""
         for column, matches in self._matches(encoding):
             if read := [f"{word!r} as {to!r}" for word, _, to in matches if to not in (None, word)]:
                 yield (
-                    f"{column.name}: Fluffle reads {_some(read)}. If they differ, list both in "
-                    f"categories={{{column.name!r}: […]}}"
+                    f"{column.name}: Fluffle reads {_format_names(read)}. If they differ, list "
+                    f"both in categories={{{column.name!r}: […]}}"
                 )
 
     def _matches(
@@ -169,7 +170,7 @@ class RawTable:
         for feature, column in enumerate(encoding.columns):
             if column.categories is not None:
                 counts = self.counts(feature)
-                places = places_among(counts, column.categories)
+                places = category_indices(counts, column.categories)
                 found = [None if place is None else column.categories[place] for place in places]
                 yield column, [*zip(counts, counts.values(), found, strict=True)]
 
@@ -218,11 +219,11 @@ def _places(
     """Returns the place of each cell's category, or -1."""
     categories = column.categories or ()
     of_gap = categories.index(column.fill) if isinstance(column.fill, str) else None
-    places = [*places_among(words, categories), of_gap]
+    places = [*category_indices(words, categories), of_gap]
     codes = np.nan_to_num(cells, nan=len(words)).astype(np.intp)
     return np.array([-1 if place is None else place for place in places], np.intp)[codes]
 
 
-def _some(texts: list[str]) -> str:
+def _format_names(texts: list[str]) -> str:
     named = ", ".join(printable(text, 100) for text in texts[:_NAMED])
     return f"{named} and {len(texts) - _NAMED:,} more" if texts[_NAMED:] else named

@@ -24,7 +24,7 @@ _MAX_WAITING = 8
 _MAX_ENTRIES = 64
 
 
-class Entry(NamedTuple):
+class ReaderEntry(NamedTuple):
     """The result of a reader, without anything of its rows."""
 
     source: str
@@ -45,7 +45,7 @@ class Reading:
     owner: str | None
 
 
-class Journal:
+class ReaderLog:
     """Lets a run compare the files of its task, whatever the task has done to their arrays."""
 
     def __init__(self) -> None:
@@ -55,7 +55,7 @@ class Journal:
         #: The classes of each training file, by its path without ``PART`` and by its target.
         self.training_classes: dict[tuple[str, str], tuple[str, ...]] = {}
         #: What was read since the last run ended.
-        self.entries: list[Entry] = []
+        self.entries: list[ReaderEntry] = []
         #: The sizes of the data with groups.
         self.grouped: set[int] = set()
         #: Whether this process has ever read a table.
@@ -66,7 +66,9 @@ class Journal:
     def add(self, source: str, examples: int, description: Description) -> None:
         """Record a reader's result. It replaces an earlier reading of the same rows."""
         others = [one for one in self.entries if (one.source, one.examples) != (source, examples)]
-        entry = Entry(source, examples, replace(description, table=None, groups=None, files=None))
+        entry = ReaderEntry(
+            source, examples, replace(description, table=None, groups=None, files=None)
+        )
         self.entries = [*others, entry][-_MAX_ENTRIES:]
 
     def announce(self, description: Description) -> None:
@@ -93,7 +95,7 @@ class Journal:
 
     def _log(self, levels: Mapping[str, int]) -> None:
         for line, level in levels.items():
-            if line not in self._logged and _is_heard(level):
+            if line not in self._logged and _has_handler_for(level):
                 self._logged.add(line)
                 log.log(level, "%s", line)
             if line in self._logged:
@@ -101,7 +103,7 @@ class Journal:
 
 
 #: It belongs to the process, because a script reads before there is a run.
-JOURNAL = Journal()
+JOURNAL = ReaderLog()
 
 
 def _lines_of(description: Description) -> dict[str, int]:
@@ -114,7 +116,7 @@ def _lines_of(description: Description) -> dict[str, int]:
     return {line: level for line, level in levels.items() if line}
 
 
-def _is_heard(level: int) -> bool:
+def _has_handler_for(level: int) -> bool:
     """Returns whether a handler would get a line of this level."""
     if not log.isEnabledFor(level):
         return False

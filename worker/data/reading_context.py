@@ -37,7 +37,7 @@ _CONTEXT = ContextVar("reading", default=_ALONE)
 
 
 @contextmanager
-def reading(**changes: Any) -> Iterator[None]:
+def reading_context(**changes: Any) -> Iterator[None]:
     """Inside this context, these fields of ``ReadingContext`` have other values."""
     token = _CONTEXT.set(_CONTEXT.get()._replace(**changes))
     try:
@@ -66,7 +66,7 @@ def lacks_files() -> bool:
     return _CONTEXT.get().without_files
 
 
-def is_made_up(path: Path) -> bool:
+def needs_synthetic_rows(path: Path) -> bool:
     """Returns whether a reader must make up the rows of this file."""
     return lacks_files() and not path.exists()
 

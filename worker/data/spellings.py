@@ -19,7 +19,7 @@ _NUMBER = re.compile(r"[-+]?[0-9]+([.][0-9]+)?")
 _LONGEST = 100
 
 
-def alike(word: str) -> str:
+def spelling_key(word: str) -> str:
     """Returns a form of the word that is the same for all its spellings. Spellings have the same
     form if they differ only in letter case, blanks, kinds of dashes, a final period, zeros
     that a program adds to a number or removes, or the time ``00:00`` after a date.
@@ -38,20 +38,20 @@ def categories_of(counts: Mapping[str, int]) -> tuple[str, ...]:
     """Returns the most frequent spelling of each word. The order does not depend on spellings."""
     usual: dict[str, str] = {}
     for word in sorted(counts, key=lambda word: (-counts[word], word)):
-        usual.setdefault(alike(word), word)
+        usual.setdefault(spelling_key(word), word)
     return tuple(usual[form] for form in in_class_order(usual))
 
 
-def places_among(words: Iterable[str], categories: Sequence[str]) -> list[int | None]:
+def category_indices(words: Iterable[str], categories: Sequence[str]) -> list[int | None]:
     """Returns the place of each word's category; None if it has none. Another spelling counts if it
     fits only one category.
     """
     exact = {category: place for place, category in enumerate(categories)}
     similar: dict[str, int | None] = {}
     for category, place in exact.items():
-        form = alike(category)
+        form = spelling_key(category)
         similar[form] = None if form in similar else place
-    return [exact.get(word, similar.get(alike(word))) for word in words]
+    return [exact.get(word, similar.get(spelling_key(word))) for word in words]
 
 
 def in_class_order(names: Iterable[str], order: ClassOrder = "value") -> tuple[str, ...]:

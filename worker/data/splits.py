@@ -15,8 +15,8 @@ from numpy.typing import NDArray
 from fluffle.schemas import UserError
 from fluffle.worker.data.description import Description, Division
 from fluffle.worker.data.groups import numbered_groups, own_name
-from fluffle.worker.data.nested_arrays import are_measured, count_of, labels_of
-from fluffle.worker.data.partitions import held_out, some_of_each
+from fluffle.worker.data.nested_arrays import are_continuous, count_examples, labels_of
+from fluffle.worker.data.partitions import held_out_indices, sample_per_owner
 from fluffle.worker.data.reading_context import is_at_site
 from fluffle.worker.data.stored_readings import has_earlier_splits
 from fluffle.worker.type_aliases import Nested
@@ -68,7 +68,7 @@ class Split:
         """Returns which examples are held out."""
         self._check(groups is not None, times is not None)
         if groups is None and times is None and self.test and not self.stratify:
-            return some_of_each(owners, np.random.default_rng(self.seed), self._many)
+            return sample_per_owner(owners, np.random.default_rng(self.seed), self._held_out_counts)
         # A unit is a group, or else a row.
         unit_of = np.arange(len(owners))
         if groups is not None:
@@ -80,7 +80,7 @@ class Split:
             return self._latest(_least(_ranks(times), unit_of), whose)[unit_of]
         if self.stratify:
             return self._stratified(whose, _least(_by_rarity(y), unit_of))[unit_of]
-        return np.take(self._evenly([whose]) == (self.fold or 0), unit_of)
+        return np.take(self._assign_evenly([whose]) == (self.fold or 0), unit_of)
 
     def _check(self, has_groups: bool, has_times: bool) -> None:
         if has_times and (self.stratify or self.folds):
@@ -97,7 +97,7 @@ class Split:
         if not (has_groups or self.stable):
             raise UserError("split(): stable=False needs groups. Omit it, or read with group=.")
 
-    def _many(self, counts: Any) -> Any:
+    def _held_out_counts(self, counts: Any) -> Any:
         return np.minimum(np.rint(counts * self.test), counts - 1)
 
     def _by_name(self, names: Array) -> Mask:
@@ -114,7 +114,7 @@ class Split:
             return lots < self.test
         return np.asarray(np.floor(lots * (self.folds or 1)) == self.fold)
 
-    def _evenly(self, strata: list[Array]) -> Array:
+    def _assign_evenly(self, strata: list[Array]) -> Array:
         """Returns each unit's fold; without folds, 0 for those that are held out. A fold has evenly
         spaced units of the shuffled strata, so each stratum has its share within one.
         """
@@ -126,10 +126,10 @@ class Split:
         return np.take(np.where(np.diff(taken) > 0, 0, 1), places)
 
     def _stratified(self, whose: Array, classes: Array) -> Mask:
-        """Programs and sites rely on the rows of ``_evenly``. But its roundings can add up over a
-        client's classes, and only then are the units dealt again.
+        """Programs and sites rely on the rows of ``_assign_evenly``. But its roundings can add up
+        over a client's classes, and only then are the units dealt again.
         """
-        fold_of = self._evenly([whose, classes])
+        fold_of = self._assign_evenly([whose, classes])
         folds = range(self.folds or 1)
         is_uneven = any(_misses_a_client(fold_of == fold, whose, self.share) for fold in folds)
         if is_uneven and not (is_at_site() or has_earlier_splits()):
@@ -145,7 +145,7 @@ class Split:
         """Equal times stay on one side, and each owner's first time is never held out."""
         order = np.lexsort([times, owners])
         _, starts, counts = np.unique(owners[order], return_index=True, return_counts=True)
-        many = self._many(counts).astype(int)
+        many = self._held_out_counts(counts).astype(int)
         ordered = times[order]
         first_held = np.where(many, ordered[starts + counts - np.maximum(many, 1)], np.inf)
         limits = np.maximum(first_held, ordered[starts] + 1)
@@ -176,7 +176,7 @@ class Split:
             seeds = (*seeds, self.seed)
         return Division(f"split(): {'; '.join(facts)}", self.stratify, self.stable, seeds)
 
-    def doubts_about_shares(
+    def share_warnings(
         self, chosen: Mask, owners: Array, clients: Sequence[str], groups: Array | None
     ) -> Iterator[str]:
         """Yields a warning if a client is off by half of its share, or by more than chance."""
@@ -216,12 +216,12 @@ def validation_examples(
     stratify: bool | None,
 ) -> NDArray[np.int32]:
     """Returns the indices of the training examples that are set aside."""
-    by_rows = held_out(count_of(y), share, seed, owners)
+    by_rows = held_out_indices(count_examples(y), share, seed, owners)
     stratify = about.division.stratify if stratify is None else stratify
     groups = about.groups
     if groups is None and not stratify:
         return by_rows
-    whose = np.zeros(count_of(y), np.int8) if owners is None else np.asarray(owners)
+    whose = np.zeros(count_examples(y), np.int8) if owners is None else np.asarray(owners)
     stable = groups is None or (about.division.stable and not stratify)
     chosen = Split(share, seed + _VALIDATION, stratify, stable).chosen(y, whose, groups, None)
     is_needed = ~np.isin(whose, whose[~chosen])  # each client must keep an example
@@ -253,7 +253,7 @@ def _balanced(whose: Array, classes: Array, share: float, rng: np.random.Generat
         rounded_up = order[: round(np.clip(behind.sum(), np.floor(lacking), np.ceil(lacking)))]
         many[rounded_up] += 1
         behind[clients[rounded_up]] -= 1
-        chosen[units] = some_of_each(whose[units], rng, partial(np.minimum, many))
+        chosen[units] = sample_per_owner(whose[units], rng, partial(np.minimum, many))
     return chosen
 
 
@@ -270,7 +270,7 @@ def _least(values: Array, unit_of: Array) -> Array:
 def _by_rarity(y: Nested) -> Array:
     """Numbers the classes from the rarest on, so that a group counts for its rarest class."""
     labels = labels_of(y)
-    if labels is None or are_measured(labels):
+    if labels is None or are_continuous(labels):
         raise UserError("stratify needs one class for each example. Omit it for these targets.")
     _, numbers, counts = np.unique(labels, return_inverse=True, return_counts=True)
     return np.argsort(np.argsort(counts, kind="stable"))[numbers]

@@ -14,8 +14,8 @@ from typing import Any
 
 from pydantic import BaseModel
 
-from fluffle.base.output_files import trying_to
-from fluffle.plugins.registry import restored
+from fluffle.base.output_files import explain_os_errors
+from fluffle.plugins.registry import preserve_env_var
 from fluffle.schemas.metadata.provenance import DataDescription, ExampleFacts
 from fluffle.worker.data.reader_log import JOURNAL, Reading
 
@@ -72,9 +72,9 @@ def reading_as(
     )
     text = json.dumps(run.model_dump(mode="json"))
     with ExitStack() as stack:
-        stack.enter_context(restored(_RUN))
+        stack.enter_context(preserve_env_var(_RUN))
         if len(text) > _MAX_VARIABLE:
-            with trying_to("write a temporary file"):
+            with explain_os_errors("write a temporary file"):
                 file = Path(stack.enter_context(tempfile.TemporaryDirectory())) / "readings.json"
                 file.write_text(text, encoding="utf-8")
             text = str(file)
@@ -82,7 +82,7 @@ def reading_as(
         yield
 
 
-def variables() -> dict[str, str | None]:
+def reading_environment() -> dict[str, str | None]:
     """Returns the environment variables with which another machine reads files in the same way."""
     run = _present_run()
     return {_RUN: None if run is None else json.dumps(run.model_dump(mode="json"))}
@@ -102,7 +102,7 @@ def has_earlier_splits() -> bool:
     return is_asked or (run is not None and run.earlier.split_rules == 1)
 
 
-def inputs_before() -> Any:
+def stored_inputs() -> Any:
     """Returns ``ExampleFacts.inputs`` as the present run has stored it; None for a new run."""
     run = _present_run()
     return None if run is None else run.inputs
@@ -120,7 +120,7 @@ def rules_in_use() -> str:
     return "" if run is None else run.rules
 
 
-def facts_before(path: Path, choice: str) -> ExampleFacts | None:
+def stored_facts(path: Path, choice: str) -> ExampleFacts | None:
     """Returns what a reader returned before the present run was restarted, if that is known.
 
     choice: the arguments that choose a part of the path's contents, such as the target.

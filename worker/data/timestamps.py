@@ -48,10 +48,13 @@ def as_times(values: NDArray[Any], source: str, form: str | None = None) -> NDAr
     distinct, rows = np.unique(values.astype(np.str_), return_inverse=True)
     texts = [text.strip() for text in distinct.tolist()]
     if form is not None:
-        return _as_stated(texts, source, form)[rows]
+        return _parse_with_format(texts, source, form)[rows]
     if texts and all(map(_YEAR_LAST.fullmatch, texts)):
         raise UserError(f"{source}: {texts[0]!r} can be a date or a number. {_REMEDY}")
-    readers: list[Callable[[str], float]] = [float, *(partial(_usual, one) for one in _ORDERS)]
+    readers: list[Callable[[str], float]] = [
+        float,
+        *(partial(_parse_usual_time, one) for one in _ORDERS),
+    ]
     readings = [_leading_times(texts, read) for read in readers]
     times = max(readings, key=len)
     if len(times) < len(texts):
@@ -66,7 +69,7 @@ def as_times(values: NDArray[Any], source: str, form: str | None = None) -> NDAr
     return times[rows]
 
 
-def _as_stated(texts: list[str], source: str, form: str) -> NDArray[np.float64]:
+def _parse_with_format(texts: list[str], source: str, form: str) -> NDArray[np.float64]:
     if form != _NUMBER and not (isinstance(form, str) and "%" in form):
         raise UserError(f"time_format={form!r} is no format. {_REMEDY}")
     times = _leading_times(texts, float if form == _NUMBER else partial(_in_format, form))
@@ -78,7 +81,7 @@ def _as_stated(texts: list[str], source: str, form: str) -> NDArray[np.float64]:
     return times
 
 
-def doubts_about_times(values: NDArray[Any], times: NDArray[Any], source: str) -> Iterator[str]:
+def time_warnings(values: NDArray[Any], times: NDArray[Any], source: str) -> Iterator[str]:
     """Yields a warning if all values can also be dates in another order than their ``times``."""
     _, rows = np.unique(times, return_index=True)
     readers = [partial(_number_as_date, form) for form in _LIKE_NUMBERS]
@@ -128,7 +131,7 @@ def _number_as_date(form: str, text: str) -> float:
     return seconds
 
 
-def _usual(order: str, text: str) -> float:
+def _parse_usual_time(order: str, text: str) -> float:
     """As ``_seconds``, but with points, the day is first."""
     if order != "dmy" and _WITH_POINTS.match(text):
         raise ValueError(text)

@@ -50,7 +50,7 @@ fetched: set[Path] = set()
 def describe() -> list[tuple[Recipe, Path | None]]:
     """Returns the recipe of each data set, and its folder if the cache has the whole data set."""
     folders = [(recipe, cache.cache_folder() / recipe.name) for recipe in RECIPES.values()]
-    return [(recipe, path if cache.is_whole(recipe, path) else None) for recipe, path in folders]
+    return [(recipe, path if cache.is_complete(recipe, path) else None) for recipe, path in folders]
 
 
 def recipe(name: str) -> Recipe:
@@ -79,7 +79,7 @@ def fetch(name: str, progress: Progress | None = None, brought: Path | None = No
     if brought is not None:
         opens = partial(wanted.opens, brought)
         wanted = replace(wanted, sources=(Source(str(brought), lambda *_: opens()),))
-    folder = cache.ensure(wanted, progress or (lambda *_: None))
+    folder = cache.ensure_cached(wanted, progress or (lambda *_: None))
     fetched.add(folder)
     return folder
 

@@ -51,7 +51,7 @@ def state_folder() -> Path:
     return Path(states) / "fluffle"
 
 
-def is_whole(recipe: Recipe, folder: Path) -> bool:
+def is_complete(recipe: Recipe, folder: Path) -> bool:
     """Returns whether the folder contains exactly this data set, with all files complete."""
     try:
         for field, (shape, digest, dtype) in recipe.arrays.items():
@@ -71,7 +71,7 @@ def open_dataset(folder: Path) -> Dataset:
     return Dataset(**arrays)
 
 
-def ensure(recipe: Recipe, progress: Progress) -> Path:
+def ensure_cached(recipe: Recipe, progress: Progress) -> Path:
     """Returns the folder that contains the data set. If this folder is missing, the data set is
     fetched from the first source that works.
 
@@ -80,12 +80,12 @@ def ensure(recipe: Recipe, progress: Progress) -> Path:
     """
     root = cache_folder()
     target = root / recipe.name
-    if is_whole(recipe, target):
+    if is_complete(recipe, target):
         return target
     try:
         root.mkdir(parents=True, exist_ok=True)
         with FileLock(root / f"{recipe.name}.lock"):
-            if not is_whole(recipe, target):
+            if not is_complete(recipe, target):
                 _replace(recipe, target, progress)
     except OSError as error:
         raise UserError(

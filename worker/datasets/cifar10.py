@@ -13,7 +13,7 @@ from pathlib import Path
 
 import numpy as np
 
-from fluffle.worker.datasets.formats import read_pickled_arrays, reading
+from fluffle.worker.datasets.formats import read_pickled_arrays, wrap_read_errors
 from fluffle.worker.datasets.packages import download, keras_folder
 from fluffle.worker.datasets.recipe import Arrays, Expected, Progress, Recipe, Source, Unavailable
 
@@ -41,7 +41,7 @@ def read_path(path: Path) -> Arrays:
     """Read the archive, or the batches in this folder or in its subfolder. Raises: Unavailable."""
     if not path.exists():
         raise Unavailable(f"{path} does not exist")
-    with reading(path):
+    with wrap_read_errors(path):
         if path.is_dir():
             inner = path / _INSIDE
             batches = inner if inner.is_dir() else path

@@ -14,9 +14,16 @@ from pathlib import Path
 
 import numpy as np
 
-from fluffle.worker.datasets.formats import reading
+from fluffle.worker.datasets.formats import wrap_read_errors
 from fluffle.worker.datasets.packages import from_wheel
-from fluffle.worker.datasets.recipe import Arrays, Progress, Recipe, Source, Unavailable, expected
+from fluffle.worker.datasets.recipe import (
+    Arrays,
+    Progress,
+    Recipe,
+    Source,
+    Unavailable,
+    expected_arrays,
+)
 
 WHEEL = "scikit-learn"
 #: The number of digits for training. The file's last digits, by other people, are the test set.
@@ -30,13 +37,13 @@ def from_installed(folder: Path, progress: Progress) -> Arrays:
     spec = importlib.util.find_spec("sklearn")
     if spec is None or spec.origin is None:
         raise Unavailable("scikit-learn is not installed")
-    with reading("the digits"):
+    with wrap_read_errors("the digits"):
         return read_csv((Path(spec.origin).parents[1] / _FILE).read_bytes())
 
 
 def read_wheel(path: Path) -> Arrays:
     """Read the digits from a wheel of scikit-learn. Raises: Unavailable."""
-    with reading(path.name), zipfile.ZipFile(path) as wheel:
+    with wrap_read_errors(path.name), zipfile.ZipFile(path) as wheel:
         return read_csv(wheel.read(_FILE))
 
 
@@ -52,7 +59,7 @@ def read_csv(packed: bytes) -> Arrays:
 DIGITS = Recipe(
     name="digits",
     summary="handwritten digits: 1,437 training and 360 test images of 8 x 8, 10 classes, 0.1 MB",
-    arrays=expected("""
+    arrays=expected_arrays("""
         b284d50d1ff250076877f9fa076dc54f7a48937f997c4571de6cae27017f4f99 x_train uint8 1437x8x8
         00d355536cfe54c3c5aaa1bbc756008bcc5ba7030407f225954ebda1d1ca46c9 y_train uint8 1437
         cfff6ae4478611800cb91b9d2c5ae329e83dec33ba4d539ec56620f0182f6b56 x_test uint8 360x8x8

@@ -8,9 +8,16 @@ from __future__ import annotations
 import gzip
 from pathlib import Path
 
-from fluffle.worker.datasets.formats import IDX_FILES, read_idx, reading
+from fluffle.worker.datasets.formats import IDX_FILES, read_idx, wrap_read_errors
 from fluffle.worker.datasets.packages import apt_download, download, keras_folder
-from fluffle.worker.datasets.recipe import Arrays, Progress, Recipe, Source, Unavailable, expected
+from fluffle.worker.datasets.recipe import (
+    Arrays,
+    Progress,
+    Recipe,
+    Source,
+    Unavailable,
+    expected_arrays,
+)
 
 #: The URL from which keras.datasets.fashion_mnist downloads its four files.
 KERAS_URL = "https://storage.googleapis.com/tensorflow/tf-keras-datasets/"
@@ -36,7 +43,7 @@ def read_folder(folder: Path) -> Arrays:
     """Read the four gzipped idx files. Raises: Unavailable."""
     if not folder.is_dir():
         raise Unavailable(f"{folder} does not exist")
-    with reading(folder):
+    with wrap_read_errors(folder):
         return {
             field: read_idx(gzip.decompress((folder / f"{name}.gz").read_bytes()))
             for field, name in IDX_FILES.items()
@@ -46,7 +53,7 @@ def read_folder(folder: Path) -> Arrays:
 FASHION_MNIST = Recipe(
     name="fashion-mnist",
     summary="clothes: 60,000 training and 10,000 test images of 28 x 28, 10 classes, 55 MB",
-    arrays=expected("""
+    arrays=expected_arrays("""
         2e487a6c89124f78f2d7521542223cafe96f7123c3ca13d447772ac6ecbb3012 x_train uint8 60000x28x28
         657fbd221bfc9f4198cc14b5619cc33ec57c58dd0e47af4d99d6650759e869a7 y_train uint8 60000
         c867c93ff95360594e8ec3287995350b824dd110b11595c0e13d5423f621867a x_test uint8 10000x28x28

@@ -26,7 +26,7 @@ IDX_FILES = {
 
 
 @contextmanager
-def reading(what: object) -> Iterator[None]:
+def wrap_read_errors(what: object) -> Iterator[None]:
     """Inside this context, the errors of a damaged or unexpected file become ``Unavailable``."""
     try:
         yield

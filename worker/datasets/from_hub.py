@@ -13,7 +13,7 @@ from functools import partial
 import numpy as np
 
 from fluffle.worker.datasets.cifar10 import CIFAR10
-from fluffle.worker.datasets.hub import Split
+from fluffle.worker.datasets.hub import HubSplit
 from fluffle.worker.datasets.recipe import Arrays, Expected, Progress, Recipe, Source
 
 #: One of this many characters of each writer is a test example, as in LEAF (arXiv 1812.01097).
@@ -25,7 +25,7 @@ def _colour_photos(
 ) -> Arrays:
     arrays = {}
     for part in ("train", "test"):
-        split = Split(place, part, config)
+        split = HubSplit(place, part, config)
         arrays[f"y_{part}"] = split.values(y).astype(np.uint8)
         arrays[f"x_{part}"] = split.pictures(x, "rgb", progress=progress)
     return arrays
@@ -33,7 +33,7 @@ def _colour_photos(
 
 def _characters(place: str, progress: Progress | None) -> Arrays:
     """The hub has only one split, with the writers in any order."""
-    split = Split(place, "train")
+    split = HubSplit(place, "train")
     writers, owners = np.unique(split.values("writer_id"), return_inverse=True)
     # A run with N clients takes the first N writers. Writers with similar names are from one group,
     # such as a school, so they are shuffled. RandomState gives the same numbers in every release.

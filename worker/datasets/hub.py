@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from fluffle.base.errors import describe, needs, printable
+from fluffle.base.errors import describe, printable, requires_extra
 from fluffle.base.sizes import human_bytes
 from fluffle.schemas import UserError
 from fluffle.worker.datasets.recipe import Pixels, Progress
@@ -22,14 +22,14 @@ COLOR_MODES = {"rgb": ("RGB", 3), "grayscale": ("L", 1)}
 _AT_A_TIME = 256
 
 
-class Split:
+class HubSplit:
     """One split of a data set, such as its training examples."""
 
     def __init__(
         self, name: str, split: str, config: str | None = None, revision: str | None = None
     ) -> None:
         """name: a name on the hub, a folder with the same files, or one file."""
-        with needs("hub", "data sets of Hugging Face need the package {}"):
+        with requires_extra("hub", "data sets of Hugging Face need the package {}"):
             from datasets import load_dataset
         #: The split's name in messages.
         self.source = f"{name} ({split})"

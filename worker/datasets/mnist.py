@@ -13,7 +13,12 @@ from pathlib import Path
 import numpy as np
 from numpy.typing import NDArray
 
-from fluffle.worker.datasets.formats import IDX_FILES, read_idx, read_pickled_arrays, reading
+from fluffle.worker.datasets.formats import (
+    IDX_FILES,
+    read_idx,
+    read_pickled_arrays,
+    wrap_read_errors,
+)
 from fluffle.worker.datasets.packages import download, from_wheel, keras_folder, npm_pack
 from fluffle.worker.datasets.recipe import (
     FIELDS,
@@ -22,7 +27,7 @@ from fluffle.worker.datasets.recipe import (
     Recipe,
     Source,
     Unavailable,
-    expected,
+    expected_arrays,
 )
 
 #: The file of keras.datasets.mnist. Keras itself would import TensorFlow before the download.
@@ -36,13 +41,13 @@ def read_npz(path: Path) -> Arrays:
     """Read the four arrays of Keras's ``mnist.npz``. Raises: Unavailable."""
     if not path.exists():
         raise Unavailable(f"{path} does not exist")
-    with reading(path), np.load(path, allow_pickle=False) as stored:
+    with wrap_read_errors(path), np.load(path, allow_pickle=False) as stored:
         return {field: stored[field] for field in FIELDS}
 
 
 def read_idx_tarball(path: Path) -> Arrays:
     """Read the four idx files under ``package/data/``. Raises: Unavailable."""
-    with reading(path.name), tarfile.open(path) as tarball:
+    with wrap_read_errors(path.name), tarfile.open(path) as tarball:
         files = {f: tarball.extractfile(f"package/data/{name}") for f, name in IDX_FILES.items()}
         return {field: read_idx(file.read() if file else b"") for field, file in files.items()}
 
@@ -52,7 +57,7 @@ def read_wheel(path: Path) -> Arrays:
     50,000 images for training, 10,000 for validation and 10,000 for the test, as float32 in [0, 1).
     Raises: Unavailable.
     """
-    with reading(path.name), zipfile.ZipFile(path) as wheel:
+    with wrap_read_errors(path.name), zipfile.ZipFile(path) as wheel:
         packed = wheel.read("mnist/data/mnist.pkl.gz")
         train, valid, test = read_pickled_arrays(gzip.decompress(packed))
         return {
@@ -74,7 +79,7 @@ MNIST = Recipe(
     summary=(
         "handwritten digits: 60,000 training and 10,000 test images of 28 x 28, 10 classes, 55 MB"
     ),
-    arrays=expected("""
+    arrays=expected_arrays("""
         741c988805d008ac6e4c904b69001ba184c24b2c540a4ef403f4c71b676cf757 x_train uint8 60000x28x28
         1feba77c54802fa5339a11837ea4b2866434b83314ec45192930f1df69120c13 y_train uint8 60000
         6d87418db22cc8025d05968bec9bd5c3932904b23485740db143a061a2c9d161 x_test uint8 10000x28x28

@@ -61,11 +61,11 @@ class Expected(NamedTuple):
     dtype: str = "uint8"
 
 
-def expected(table: str) -> dict[str, Expected]:
+def expected_arrays(table: str) -> dict[str, Expected]:
     """Returns what the arrays of a data set must have. Each line of the table has an array's
     SHA-256, name, dtype and shape.
 
-    >>> expected("cfff6ae4 x_test uint8 360x8x8")
+    >>> expected_arrays("cfff6ae4 x_test uint8 360x8x8")
     {'x_test': Expected(shape=(360, 8, 8), sha256='cfff6ae4', dtype='uint8')}
     """
     rows = (line.split() for line in table.strip().splitlines())

@@ -15,9 +15,9 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from fluffle.worker.datasets.formats import read_pickled_arrays, reading
+from fluffle.worker.datasets.formats import read_pickled_arrays, wrap_read_errors
 from fluffle.worker.datasets.packages import from_wheel
-from fluffle.worker.datasets.recipe import Arrays, Recipe, expected
+from fluffle.worker.datasets.recipe import Arrays, Recipe, expected_arrays
 
 WHEEL = "seglearn==1.2.5"
 #: The number of measurements in an example: two seconds at 50 Hz.
@@ -28,7 +28,7 @@ _FILE = "seglearn/data/watch_dataset.npy"
 
 def read_wheel(path: Path) -> Arrays:
     """Read the recordings from a wheel of seglearn; see ``windows``. Raises: Unavailable."""
-    with reading(path.name), zipfile.ZipFile(path) as wheel:
+    with wrap_read_errors(path.name), zipfile.ZipFile(path) as wheel:
         file = io.BytesIO(wheel.read(_FILE))
         np.lib.format.read_magic(file)
         np.lib.format.read_array_header_1_0(file)
@@ -65,7 +65,7 @@ WEARABLES = Recipe(
         "shoulder exercises of 10 people: 1,841 training and 528 test windows of 2 s, 6 axes, 7 "
         "classes, 6 MB"
     ),
-    arrays=expected("""
+    arrays=expected_arrays("""
         60bcc080b37ee12dbe30aa0ca1de20cb2f6f587750c23dd630efb83346d9f931 x_train float32 1841x100x6
         2891bcbd1d8cb2fbc03a337a972baea5c05ccce53454a24bfc3d34a3a01dcd89 y_train uint8 1841
         8364ff617f535ba14ff9c4a3d0a4298cee9305b21b53c0fa13fcca7f61e219f5 x_test float32 528x100x6

@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from fluffle.schemas.tables.device_tables import Row, rows_of
+from fluffle.schemas.tables.device_tables import Row, parse_rows
 from fluffle.schemas.tables.devices import DevicesTable
 from fluffle.worker.devices.random_numbers import generator
 
@@ -34,7 +34,7 @@ def next_start(table: DevicesTable, seed: int) -> NextStart:
         case "on_off":
             return _on_off(seed, table.on_s or 600.0, table.off_s or 600.0)
         case "trace":
-            return _trace(rows_of(table.trace or ""))
+            return _trace(parse_rows(table.trace or ""))
         case _:
             return lambda client, now: now
 

@@ -12,6 +12,7 @@ from functools import lru_cache, partial
 import numpy as np
 
 from fluffle.schemas import Plan, Tensors
+from fluffle.schemas.wire.field_types import is_site
 from fluffle.worker.devices.random_numbers import generator
 
 
@@ -21,14 +22,14 @@ def attack_of(plan: Plan, client: str) -> Callable[[Tensors, Tensors], Tensors] 
     ``devices.byzantine`` is the share of hostile clients.
     """
     devices = plan.devices
-    if devices is None or not devices.byzantine or not client.isdecimal():
+    if devices is None or not devices.byzantine or is_site(client):
         return None
-    if int(client) not in _chosen(plan.seed, plan.task.clients, devices.byzantine):
+    if int(client) not in _hostile_clients(plan.seed, plan.task.clients, devices.byzantine):
         return None
-    return partial(_reversed, devices.byzantine_scale or 1.0)
+    return partial(_reverse_update, devices.byzantine_scale or 1.0)
 
 
-def _reversed(scale: float, local: Tensors, base: Tensors) -> Tensors:
+def _reverse_update(scale: float, local: Tensors, base: Tensors) -> Tensors:
     """Returns base - scale * (local - base) for ``trainable`` tensors, so the update points in the
     opposite direction. All other tensors stay unchanged.
     """
@@ -41,6 +42,6 @@ def _reversed(scale: float, local: Tensors, base: Tensors) -> Tensors:
 
 
 @lru_cache(maxsize=4)
-def _chosen(seed: int, clients: int, share: float) -> frozenset[int]:
+def _hostile_clients(seed: int, clients: int, share: float) -> frozenset[int]:
     order = generator("byzantine", seed).permutation(clients)
     return frozenset(order[: round(share * clients)].tolist())

@@ -12,8 +12,9 @@ from typing import Literal, get_args
 import numpy as np
 
 from fluffle.schemas import Plan
-from fluffle.schemas.tables.device_tables import rows_of
+from fluffle.schemas.tables.device_tables import parse_rows
 from fluffle.schemas.tables.devices import DevicesTable
+from fluffle.schemas.wire.field_types import is_site
 from fluffle.worker.devices.availability import next_start
 from fluffle.worker.devices.random_numbers import generator
 
@@ -77,7 +78,7 @@ class Devices:
     def __init__(self, plan: Plan) -> None:
         self._plan = plan
         self._table = (plan.devices or DevicesTable()).with_preset
-        rows = rows_of(self._table.hardware) if self._table.hardware else []
+        rows = parse_rows(self._table.hardware) if self._table.hardware else []
         self._rows = [Hardware(*row) for row in rows]
         #: A function (client, seconds since the run began) that returns the next time when the
         #: client can start. inf: the client never starts.
@@ -176,10 +177,10 @@ class Devices:
             return epochs
         low, high = self._table.straggler_epochs or (1, epochs)
         rng = generator("epochs", self._plan.seed, client, turn)
-        is_straggler = self._is_of(self._table.stragglers, "epochs", turn, rng)
+        is_straggler = self._is_turn_chosen(self._table.stragglers, "epochs", turn, rng)
         return int(rng.integers(low, high + 1)) if is_straggler else epochs
 
-    def _is_of(
+    def _is_turn_chosen(
         self, share: float, axis: Literal["dropout", "epochs"], turn: int, rng: np.random.Generator
     ) -> bool:
         """Returns whether this turn is chosen. ``share`` says how large a part of all turns is
@@ -201,7 +202,9 @@ class Devices:
             return None
         again = (lost_before,) if lost_before else ()
         rng = generator("dropout", self._plan.seed, client, turn, *again)
-        if not self._is_of(self._table.dropout, "dropout", 0 if lost_before else turn, rng):
+        if not self._is_turn_chosen(
+            self._table.dropout, "dropout", 0 if lost_before else turn, rng
+        ):
             return None
         places = get_args(LostAt)
         where = self._table.dropout_at or "any"
@@ -219,6 +222,6 @@ def _normal(rng: np.random.Generator, mean: float, deviation: float) -> float:
 def pause_s(plan: Plan, client: str, turn: int) -> float:
     """Returns how long a simulated client rests after this turn, in seconds. Sites do not rest."""
     low, high = plan.pause_s
-    if not high or not client.isdecimal():
+    if not high or is_site(client):
         return 0.0
     return float(generator("pause", plan.seed, int(client), turn).uniform(low, high))

@@ -19,7 +19,7 @@ from fluffle.worker.engines.gpu_discovery import (
     amd_library,
     chosen_names,
     gpus,
-    keep_only,
+    hide_other_gpus,
 )
 from fluffle.worker.engines.gpu_records import CARDS
 from fluffle.worker.engines.interface import Engine
@@ -97,7 +97,7 @@ def take_gpu(folder: Path) -> None:
     except OSError as error:
         number = secrets.randbelow(len(visible))
         _log.warning(f"The GPU is chosen at random, because {folder} cannot be used: {error}")
-    keep_only(number)
+    hide_other_gpus(number)
 
 
 def _free_gpu(visible: tuple[GpuInfo, ...], folder: Path) -> int:
@@ -115,14 +115,14 @@ def _free_gpu(visible: tuple[GpuInfo, ...], folder: Path) -> int:
 
 
 def _device_of(engine: Engine) -> str:
-    device = _found(engine)
+    device = _detect_device(engine)
     if device == CPU and requires_gpu():
         raise _no_gpu(_why_unused(engine) if gpus().visible else _why_no_gpu())
     return device
 
 
 @cache
-def _found(engine: Engine) -> str:
+def _detect_device(engine: Engine) -> str:
     """Returns the engine's device. Logs once if it is a GPU, or if one stays unused."""
     if (name := engine.gpu_name()) is not None:
         first = (chosen_names() or ["0"])[0]

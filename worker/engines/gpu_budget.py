@@ -13,7 +13,7 @@ from weakref import WeakKeyDictionary
 
 from fluffle.base.sizes import MIB
 from fluffle.worker.engines.gpu_discovery import total_bytes
-from fluffle.worker.engines.gpu_records import Records
+from fluffle.worker.engines.gpu_records import GpuRecords
 
 #: On a GPU of 16 GB, the rest is 1 GB each for ten workers, an evaluator and a trial of XLA.
 _SHARE = 0.25
@@ -33,7 +33,7 @@ class _Budget:
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._records: Records | None = None
+        self._records: GpuRecords | None = None
         #: The sizes of the living reservations, in the order in which they were allocated.
         self._kept: WeakKeyDictionary[Reservation, Sequence[int]] = WeakKeyDictionary()
         #: It never falls, because an engine does not give memory back before its process ends.
@@ -42,9 +42,9 @@ class _Budget:
 
     def reserve(self, sizes: Sequence[int], trains: bool, total: int) -> Reservation | None:
         with self._lock:
-            self._records = self._records or Records("examples", _WAIT_S)
+            self._records = self._records or GpuRecords("examples", _WAIT_S)
             kept = [size for earlier in self._kept.values() for size in earlier]
-            needed = max(self._bytes, taken_for([*kept, *sizes]))
+            needed = max(self._bytes, extra_gpu_bytes([*kept, *sizes]))
             trains = trains or self._trains
             with self._records.locked() as others:
                 is_first = trains and not any(other["trains"] for other in others)
@@ -72,7 +72,7 @@ def reserve(sizes: Sequence[int], trains: bool) -> Reservation | None:
     return _budget.reserve(sizes, trains, total)
 
 
-def taken_for(sizes: Iterable[int]) -> int:
+def extra_gpu_bytes(sizes: Iterable[int]) -> int:
     """Returns how much more of a GPU's memory a process takes if it keeps arrays of these sizes.
 
     TensorFlow and JAX take memory in regions whose sizes are powers of two and never fall. So if

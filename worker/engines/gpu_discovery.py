@@ -43,13 +43,13 @@ class Gpus(NamedTuple):
     error: str = ""
 
 
-#: The number of the GPU that ``keep_only`` has left visible.
+#: The number of the GPU that ``hide_other_gpus`` has left visible.
 _kept: int | None = None
 
 
 def gpus() -> Gpus:
     """Returns the GPUs that this process can use."""
-    found = _at_start()
+    found = _gpus_at_start()
     return found if _kept is None else Gpus((found.visible[_kept],))
 
 
@@ -61,7 +61,7 @@ def chosen_names() -> list[str] | None:
     return None if chosen is None else [name.strip() for name in chosen.split(",")]
 
 
-def keep_only(number: int) -> None:
+def hide_other_gpus(number: int) -> None:
     """Hide all other GPUs from an engine that starts later, and from this process's children."""
     global _kept
     names = chosen_names()
@@ -71,7 +71,7 @@ def keep_only(number: int) -> None:
 
 
 @cache
-def _at_start() -> Gpus:
+def _gpus_at_start() -> Gpus:
     library = amd_library()
     if library is None and _driver() is None:
         return Gpus()
@@ -134,7 +134,7 @@ def _driver() -> ctypes.CDLL | None:
         return None
 
 
-def _ask(library: str) -> Gpus:
+def _query_driver(library: str) -> Gpus:
     driver = ctypes.CDLL(library)
     prefix = "cu" if library == _NVIDIA else "hip"
     get_count = driver.cuDeviceGetCount if library == _NVIDIA else driver.hipGetDeviceCount
@@ -159,4 +159,4 @@ def _gpu(driver: ctypes.CDLL, prefix: str, number: int) -> GpuInfo:
 
 
 if __name__ == "__main__":
-    print(json.dumps(_ask(sys.argv[1])))
+    print(json.dumps(_query_driver(sys.argv[1])))

@@ -28,7 +28,7 @@ CARDS = "cards"
 Record = dict[str, Any]
 
 
-class Records:
+class GpuRecords:
     """The records of one topic, of all processes that use the same GPU as this process."""
 
     def __init__(self, topic: str, wait_s: float) -> None:

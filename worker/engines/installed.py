@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 from importlib.machinery import PathFinder
 
-from fluffle.base.command_lines import to_install
+from fluffle.base.command_lines import install_command
 from fluffle.schemas import UserError
 
 
@@ -23,6 +23,6 @@ class NotInstalled(UserError, ModuleNotFoundError):
 
     def __init__(self, module: str) -> None:
         super().__init__(
-            f"training needs {module}, which is not installed: {to_install('cpu')}, or "
+            f"training needs {module}, which is not installed: {install_command('cpu')}, or "
             "'fluffle[gpu]' if you have an NVIDIA GPU"
         )

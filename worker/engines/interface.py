@@ -14,11 +14,11 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar
 
-from fluffle.base.command_lines import to_install
+from fluffle.base.command_lines import install_command
 from fluffle.schemas import UserError
 from fluffle.schemas.tables.training import DEFAULT_ENGINE, ENGINES_WITH_LANES
 from fluffle.worker.engines.model_files import TRAINED
-from fluffle.worker.tasks.named_arrays import readable, write_npz
+from fluffle.worker.tasks.named_arrays import to_user_arrays, write_npz
 from fluffle.worker.training.interface import InitialWeights, LocalTrainer
 
 if TYPE_CHECKING:
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from numpy.typing import NDArray
 
     from fluffle.schemas import Experiment, Plan, Tensors
-    from fluffle.schemas.metadata.provenance import Trial
+    from fluffle.schemas.metadata.provenance import TaskFingerprint
     from fluffle.worker.tasks.task import Task
 
 #: The environment variable that names the engine. Processes need this variable if they start before
@@ -90,7 +90,7 @@ class Engine(ABC):
             return
         needs = f"this run trains with training.engine = {self.name!r}"
         if importlib.util.find_spec(self.name) is None:
-            raise UserError(f"{needs}, which is not installed here: {to_install(self.extra)}")
+            raise UserError(f"{needs}, which is not installed here: {install_command(self.extra)}")
         raise UserError(
             f"{needs}, but this process uses {here!r}. Start the process with {ENGINE}={self.name}"
         )
@@ -135,7 +135,7 @@ class Engine(ABC):
     def make_trainer(self, plan: Plan) -> LocalTrainer:
         """Returns a trainer for this plan."""
 
-    def trial(self, plan: Plan) -> Trial | None:
+    def trial(self, plan: Plan) -> TaskFingerprint | None:
         """Returns what the task does on one batch; None if this cannot be measured."""
         return None
 
@@ -177,7 +177,7 @@ class Engine(ABC):
         state: as for ``model``. prefix: the beginning of its name. Raises: UserError, OSError.
         """
         path = folder / f"{prefix}{TRAINED}.npz"
-        write_npz(readable({**weights, **(state or {})}), path)
+        write_npz(to_user_arrays({**weights, **(state or {})}), path)
         return path
 
     def save_adapter(self, plan: Plan, weights: Tensors, state: Tensors | None, path: Path) -> None:
@@ -204,6 +204,6 @@ class Engine(ABC):
         return InitialWeights(dict(arrays), [])
 
 
-def of_other_framework(plan: Plan, path: Path, needs: str) -> UserError:
+def wrong_framework_error(plan: Plan, path: Path, needs: str) -> UserError:
     """Returns the error for a file that ``Engine.initial`` cannot read."""
     return UserError(f"{path} is for another framework. {plan.task.name} needs {needs}.")

@@ -10,8 +10,8 @@ from numpy.typing import NDArray
 
 from fluffle.plugins.user_code import HERE
 from fluffle.schemas import Plan, Tensors
-from fluffle.schemas.metadata.provenance import Trial
-from fluffle.worker.engines.interface import Engine, of_other_framework
+from fluffle.schemas.metadata.provenance import TaskFingerprint
+from fluffle.worker.engines.interface import Engine, wrong_framework_error
 from fluffle.worker.tasks.registry import load_task, users_code
 from fluffle.worker.tasks.task import Task
 from fluffle.worker.training.interface import InitialWeights
@@ -26,7 +26,7 @@ class KerasEngine(Engine):
     suffix = ".keras"
     uses_keras = True
 
-    def trial(self, plan: Plan) -> Trial | None:
+    def trial(self, plan: Plan) -> TaskFingerprint | None:
         if not plan.task.name.startswith(f"{HERE}:"):  # the text of a file has its constants
             return None
         from fluffle.worker.engines.keras_fingerprint import trial_of
@@ -68,7 +68,7 @@ class KerasEngine(Engine):
 
     def initial(self, plan: Plan, path: Path) -> InitialWeights:
         if path.suffix != self.suffix:
-            raise of_other_framework(plan, path, "a .keras or .npz file")
+            raise wrong_framework_error(plan, path, "a .keras or .npz file")
         from fluffle.worker.training.keras.weight_loading import transfer
 
         return transfer(plan, path)

@@ -8,27 +8,27 @@ from functools import partial
 import keras
 import numpy as np
 
-from fluffle.schemas.metadata.provenance import Trial
-from fluffle.worker.data.nested_arrays import count_of, mapped, targets_or_none
-from fluffle.worker.engines.task_fingerprint import BATCH, measured, trial_values
+from fluffle.schemas.metadata.provenance import TaskFingerprint
+from fluffle.worker.data.nested_arrays import count_examples, map_structure, targets_or_none
+from fluffle.worker.engines.task_fingerprint import BATCH, measure_trial, trial_values
 from fluffle.worker.keras_internals import layers_of
-from fluffle.worker.tasks.keras.clone import batch_of
+from fluffle.worker.tasks.keras.clone import fixed_batch_size
 from fluffle.worker.tasks.keras.losses import compile_model
-from fluffle.worker.tasks.keras.sample_weights import along, weights_of
+from fluffle.worker.tasks.keras.sample_weights import broadcast_weights, weights_of
 from fluffle.worker.tasks.task import Task, examples_of
 from fluffle.worker.training.keras.building import new_model, seeded
-from fluffle.worker.training.keras.variables import generators_of, has_own
+from fluffle.worker.training.keras.variables import generators_of, overrides_method
 
 
-def trial_of(task: Task, device: str) -> Trial | None:
+def trial_of(task: Task, device: str) -> TaskFingerprint | None:
     """Returns None if the task does not do the same twice, or if only the model knows its loss."""
     with seeded(task.seed):
         model = new_model(task)
-    if has_own(model, "train_step"):
+    if overrides_method(model, "train_step"):
         return None
     compile_model(task, model, "sgd")
     floats = [one for one in model.weights if "float" in one.dtype]
-    return measured(
+    return measure_trial(
         partial(_loss, task, model, floats),
         made_with=f"keras {keras.__version__} with {keras.backend.backend()} on {device}",
         weights=sum(math.prod(one.shape) for one in floats),
@@ -41,11 +41,11 @@ def _loss(task: Task, model: keras.Model, floats: list[keras.Variable]) -> float
     values = [(one, trial_values(tuple(one.shape)[::-1]).T) for one in floats]
     seeds = [(one, np.array([number, 0])) for number, one in enumerate(generators_of(model))]
     examples = examples_of(task, "dataset")
-    rows = np.arange(batch_of(model) or BATCH) % count_of(examples.y)
-    x, y = (mapped(lambda array: keras.ops.array(array[rows]), one) for one in examples)
+    rows = np.arange(fixed_batch_size(model) or BATCH) % count_examples(examples.y)
+    x, y = (map_structure(lambda array: keras.ops.array(array[rows]), one) for one in examples)
     weights = weights_of(task, examples)
     # All models of a task may share a part, such as a pretrained one, which must not change.
     with seeded(task.seed), keras.StatelessScope([*values, *seeds], collect_losses=True):
         predicted = model(task.preprocess(x), training=True)
-        of_batch = None if weights is None else along(weights[rows], predicted)
+        of_batch = None if weights is None else broadcast_weights(weights[rows], predicted)
         return float(model.compute_loss(x, targets_or_none(y), predicted, of_batch, training=True))

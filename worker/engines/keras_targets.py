@@ -7,11 +7,11 @@ import numpy as np
 
 from fluffle.base.errors import printable
 from fluffle.schemas import UserError
-from fluffle.worker.data.nested_arrays import mapped
-from fluffle.worker.tasks.keras.clone import batch_of
+from fluffle.worker.data.nested_arrays import map_structure
+from fluffle.worker.tasks.keras.clone import fixed_batch_size
 from fluffle.worker.tasks.keras.losses import loss_of, metrics_of, metrics_over_all
 from fluffle.worker.tasks.task import Task, examples_of
-from fluffle.worker.training.keras.variables import has_own
+from fluffle.worker.training.keras.variables import overrides_method
 
 
 def check_needs_no_targets(task: Task, part: str, model: keras.Model) -> None:
@@ -19,14 +19,16 @@ def check_needs_no_targets(task: Task, part: str, model: keras.Model) -> None:
     _call(task, part, model)
     penalties = sum(weight.regularizer is not None for weight in model.trainable_weights)
     adds_whole_loss = loss_of(task, model) is None and len(model.losses) > penalties
-    if not (adds_whole_loss or has_own(model, "compute_loss")):
+    if not (adds_whole_loss or overrides_method(model, "compute_loss")):
         raise UserError(
             f"{part}() has no targets, but the model's loss needs them. Pass (x, y) or batches of "
             "(x, y); for an autoencoder, (x, x). Without targets, the loss must come only from "
             "add_loss(), compute_loss(), or train_step() and test_step()."
         )
     functions = [one for one in metrics_over_all(task, model).values() if not isinstance(one, str)]
-    if len(metrics_of(task, model)) > len(functions) and not has_own(model, "compute_metrics"):
+    if len(metrics_of(task, model)) > len(functions) and not overrides_method(
+        model, "compute_metrics"
+    ):
         raise UserError(
             f"{part}() has no targets, but the metrics need them. Remove the metrics, or give them "
             "their targets in the model's compute_metrics()."
@@ -35,10 +37,10 @@ def check_needs_no_targets(task: Task, part: str, model: keras.Model) -> None:
 
 def _call(task: Task, part: str, model: keras.Model) -> None:
     """Call the model on a batch, so that its layers add their losses."""
-    count = batch_of(model) or 2
-    first = mapped(lambda array: np.asarray(array[:count]), examples_of(task, part).x)
+    count = fixed_batch_size(model) or 2
+    first = map_structure(lambda array: np.asarray(array[:count]), examples_of(task, part).x)
     try:
-        x = mapped(keras.ops.convert_to_tensor, first)
+        x = map_structure(keras.ops.convert_to_tensor, first)
         model(task.preprocess(x), training=part == "dataset")
     except Exception as error:
         raise UserError(

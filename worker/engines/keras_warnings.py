@@ -27,33 +27,33 @@ _PROBABILITIES = ("softmax", "sigmoid", "hard_sigmoid", "sparsemax")
 _PATTERNS = 3
 
 
-def advise(task: Task, model: keras.Model, experiment: Experiment) -> None:
+def warn_about_model(task: Task, model: keras.Model, experiment: Experiment) -> None:
     """Log a warning for each part of the model that the run ignores, that makes messages larger
     than necessary, or that does not fit the loss.
     """
-    _say_what_the_loss_takes(task, model)
-    _say_whose_optimizer(model, experiment.training)
-    _say_whose_batch_size(task, experiment.training.batch_size)
+    _warn_about_logits(task, model)
+    _warn_about_optimizer(model, experiment.training)
+    _warn_about_batch_size(task, experiment.training.batch_size)
     if experiment.weights is None:
-        _say_what_travels_for_nothing(model)
+        _warn_about_frozen(model)
 
 
-def _say_what_the_loss_takes(task: Task, model: keras.Model) -> None:
+def _warn_about_logits(task: Task, model: keras.Model) -> None:
     """Warn if the loss takes probabilities, but the last layer does not give them, or if the loss
     takes logits, but the last layer gives probabilities.
     """
     import keras
 
-    from fluffle.worker.checks.labels import kind_of, last_layer
-    from fluffle.worker.training.keras.variables import has_own
+    from fluffle.worker.checks.labels import keras_function_name, last_layer
+    from fluffle.worker.training.keras.variables import overrides_method
 
     loss = loss_of(task, model)
     layer = last_layer(model)
-    if layer is None or not kind_of(loss).endswith("crossentropy"):
+    if layer is None or not keras_function_name(loss).endswith("crossentropy"):
         return
-    if has_own(model, "train_step"):
+    if overrides_method(model, "train_step"):
         return
-    if kind_of(loss).startswith("sparse_") and model.output_shape[-1] == 1:
+    if keras_function_name(loss).startswith("sparse_") and model.output_shape[-1] == 1:
         return  # the labels do not fit this loss, which is checked elsewhere
     given = getattr(layer, "activation", None)
     name = getattr(given, "__name__", "")
@@ -74,16 +74,16 @@ def _say_what_the_loss_takes(task: Task, model: keras.Model) -> None:
         )
 
 
-def _say_whose_optimizer(model: keras.Model, training: TrainingTable) -> None:
+def _warn_about_optimizer(model: keras.Model, training: TrainingTable) -> None:
     """Warn if the model is compiled with an optimizer, because clients use the run's optimizer
     instead.
     """
     from keras.optimizers import RMSprop
 
-    from fluffle.worker.training.keras.variables import has_own
+    from fluffle.worker.training.keras.variables import overrides_method
 
     optimizer = model.optimizer if model.compiled else None
-    if optimizer is None or has_own(model, "train_step"):
+    if optimizer is None or overrides_method(model, "train_step"):
         return
     optimizer = getattr(optimizer, "inner_optimizer", optimizer)  # mixed precision wraps optimizers
     if _parameters(optimizer) == _parameters(RMSprop()):  # the default of compile()
@@ -101,7 +101,7 @@ def _say_whose_optimizer(model: keras.Model, training: TrainingTable) -> None:
     )
 
 
-def _say_whose_batch_size(task: Task, size: int) -> None:
+def _warn_about_batch_size(task: Task, size: int) -> None:
     """Warn if the training examples came in other batches than those that clients make."""
     batchings = description_of(examples_of(task, "dataset")).batchings
     others = [one.size for one in batchings if one.size != min(size, one.examples)]
@@ -118,9 +118,9 @@ def _say_whose_batch_size(task: Task, size: int) -> None:
 
 def _changes(optimizer: Any, training: TrainingTable) -> str:
     """Returns the changes of ``[training]`` that make clients use this Keras optimizer, or ""."""
-    from fluffle.worker.training.keras.optimizers import of_keras
+    from fluffle.worker.training.keras.optimizers import make_keras_optimizer
 
-    ours = of_keras(training)
+    ours = make_keras_optimizer(training)
     kind = type(optimizer)
     wanted = _parameters(optimizer)
     stated = training.optimizer_parameters or {}
@@ -157,7 +157,7 @@ def _short(value: object) -> str:
     return f"{value:.6g}" if isinstance(value, float) else str(value).lower()
 
 
-def _say_what_travels_for_nothing(model: keras.Model) -> None:
+def _warn_about_frozen(model: keras.Model) -> None:
     """Warn about weights of layers with ``trainable = False``, as in transfer learning."""
     from fluffle.worker.training.keras.weight_groups import paths_of
 

@@ -19,7 +19,7 @@ from importlib.machinery import ModuleSpec, PathFinder
 from types import ModuleType
 from typing import Any
 
-from fluffle.base.imports import without_collections
+from fluffle.base.imports import gc_disabled
 from fluffle.worker import keras_internals
 from fluffle.worker.engines.tensorflow import internals as tensorflow_internals
 
@@ -103,7 +103,7 @@ class _Finder(MetaPathFinder):
                 _without_tensorflow(module)
                 return
             make_stand_ins = _STAND_INS[_OPTIONAL_IMPORTS[name]]
-            with _in_place(make_stand_ins()):
+            with _stub_modules(make_stand_ins()):
                 execute(module)
 
         spec.loader.exec_module = exec_module  # type: ignore[method-assign]
@@ -118,14 +118,14 @@ def lean() -> Iterator[None]:
     finder = _Finder()
     sys.meta_path.insert(0, finder)
     try:
-        with without_collections():
+        with gc_disabled():
             yield
     finally:
         sys.meta_path.remove(finder)
 
 
 @contextmanager
-def _in_place(modules: Mapping[str, ModuleType | None]) -> Iterator[None]:
+def _stub_modules(modules: Mapping[str, ModuleType | None]) -> Iterator[None]:
     """Inside this context, these stand-ins replace packages that are installed but not imported
     yet.
     """

@@ -53,25 +53,25 @@ def keep(setting: bool | None) -> None:
     """The next run of this process has begun with this setting."""
     _process.has_begun = True
     _process.of_run = setting
-    settle()
+    resolve_setting()
 
 
-def give_new_runs(setting: bool | None) -> None:
+def set_default(setting: bool | None) -> None:
     """Let new runs begin with this setting. None: they choose it."""
     _process.of_new_runs = setting
 
 
 def before_import() -> None:
     """Call this just before TensorFlow is imported, when the user's code has set its variables."""
-    _put(_wanted())
+    _set_variable(_preferred_setting())
 
 
-def settle() -> bool | None:
+def resolve_setting() -> bool | None:
     """Returns the setting that this process has or will have. Processes that start from now on
     inherit it.
     """
-    setting = _wanted() if imported_with() is None else imported_with()
-    _put(setting)
+    setting = _preferred_setting() if imported_with() is None else imported_with()
+    _set_variable(setting)
     return setting
 
 
@@ -86,10 +86,10 @@ def of_run() -> bool | None:
     if the user asks for another. Call this when the task's code is loaded.
     """
     if not _process.has_begun:
-        keep(settle())
+        keep(resolve_setting())
         return _process.of_run
-    began = _spelled_out(_wanted())
-    if lacks(_wanted()):
+    began = _resolve_default(_preferred_setting())
+    if conflicts_with(_preferred_setting()):
         _log.warning(
             f"This run began with oneDNN {_word(began)}, but this process has already imported "
             f"TensorFlow with oneDNN {_word(not began)}. The last digits of further results may "
@@ -100,18 +100,18 @@ def of_run() -> bool | None:
             f"{VARIABLE}={users_value()} has no effect, because this run began with oneDNN "
             f"{_word(began)}."
         )
-    settle()
+    resolve_setting()
     return _process.of_run
 
 
-def lacks(setting: bool | None) -> bool:
+def conflicts_with(setting: bool | None) -> bool:
     """Returns whether TensorFlow is already imported with another setting."""
-    return {imported_with(), _spelled_out(setting)} == {True, False}
+    return {imported_with(), _resolve_default(setting)} == {True, False}
 
 
 def for_workers() -> dict[str, str]:
     """Returns the variables that give the command ``fluffle worker`` this process's setting."""
-    setting = _spelled_out(settle())
+    setting = _resolve_default(resolve_setting())
     return {} if setting is None else {VARIABLE: str(int(setting))}
 
 
@@ -121,7 +121,7 @@ def users_value() -> str | None:
     return _process.users if value == _process.ours else value
 
 
-def take_as_users() -> None:
+def mark_as_user_set() -> None:
     """The variable's present value is the user's, even if Fluffle has chosen the same before."""
     _process.ours = _process.users = os.environ.get(VARIABLE)
 
@@ -131,7 +131,7 @@ def is_faster() -> bool:
     return "avx2" in _instructions()
 
 
-def _wanted() -> bool | None:
+def _preferred_setting() -> bool | None:
     if _process.has_begun:
         return _users_setting() if _process.of_run is None else _process.of_run
     if _process.of_new_runs is not None:
@@ -145,7 +145,7 @@ def _users_setting() -> bool | None:
     return _VALUES.get((users_value() or "").lower())
 
 
-def _put(setting: bool | None) -> None:
+def _set_variable(setting: bool | None) -> None:
     _process.users = users_value()
     _process.ours = _process.users if setting is None else str(int(setting))
     if _process.ours is None:
@@ -154,7 +154,7 @@ def _put(setting: bool | None) -> None:
         os.environ[VARIABLE] = _process.ours
 
 
-def _spelled_out(setting: bool | None) -> bool | None:
+def _resolve_default(setting: bool | None) -> bool | None:
     """Replace None by TensorFlow's default, where it is known."""
     if setting is None and _instructions():
         return not _ON_BY_DEFAULT.isdisjoint(_instructions())

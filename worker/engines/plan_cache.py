@@ -23,7 +23,7 @@ class _Entry(Generic[T]):
         return self.task is task and (self.plan is plan or self.plan == plan)
 
 
-class PerPlan(Generic[T]):
+class PlanCache(Generic[T]):
     """Creates an object, such as a trainer, for a plan. As long as the plan stays the same, the
     same object is used again.
     """

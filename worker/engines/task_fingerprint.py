@@ -10,7 +10,7 @@ from collections.abc import Callable
 import numpy as np
 from numpy.typing import NDArray
 
-from fluffle.schemas.metadata.provenance import Trial
+from fluffle.schemas.metadata.provenance import TaskFingerprint
 
 BATCH = 3
 #: By which share the loss may differ on another processor: with float32, and with 16 bits.
@@ -25,12 +25,12 @@ def trial_values(shape: tuple[int, ...]) -> NDArray[np.floating]:
     return drawn / math.sqrt(math.prod(shape[1:]) or 1) if len(shape) > 1 else 1 + drawn / 2
 
 
-def measured(
+def measure_trial(
     loss_of_batch: Callable[[], float], made_with: str, weights: int, is_coarse: bool
-) -> Trial | None:
+) -> TaskFingerprint | None:
     """Returns None if the task does not do the same twice. is_coarse: it computes with 16 bits."""
     loss = loss_of_batch()
     if not math.isfinite(loss) or loss != loss_of_batch():
         return None
     tolerance = _COARSE_TOLERANCE if is_coarse else _TOLERANCE
-    return Trial(made_with=made_with, weights=weights, loss=loss, tolerance=tolerance)
+    return TaskFingerprint(made_with=made_with, weights=weights, loss=loss, tolerance=tolerance)

@@ -40,10 +40,10 @@ def quiet_stderr() -> Iterator[None]:
             os.dup2(kept, 2)
             os.close(kept)
         heard.seek(0)
-        _pass_on(heard.read().decode(errors="replace"))
+        _forward_messages(heard.read().decode(errors="replace"))
 
 
-def _pass_on(text: str) -> None:
+def _forward_messages(text: str) -> None:
     missing_libraries.update(_NOT_LOADED.findall(text))
     for warning in _OF_A_GPU.findall(text):
         _warn(warning)

@@ -32,7 +32,7 @@ if TYPE_CHECKING:
         """A trainer that can continue with another plan."""
 
 
-class Trainers:
+class TrainerPool:
     """Lends trainers to the runs of a sweep, one run at a time, so that their compiled code is
     used again.
     """

@@ -11,7 +11,7 @@ from typing import Any
 
 from fluffle.schemas.metadata.provenance import FIRST_RELEASE
 from fluffle.worker.data.stored_readings import release_in_use
-from fluffle.worker.files.folder_listing import inside
+from fluffle.worker.files.folder_listing import visible_entries
 
 _FIRST_PICTURES = ("*.png", "*.jpg", "*.jpeg", "*.bmp", "*.gif", "*.webp")
 _FIRST_TABLES = {"read_csv": (".csv", ".tsv"), "read_parquet": (".parquet",)}
@@ -52,7 +52,7 @@ def _defaults_of(release: str, reader: str, path: Path, given: Mapping[str, Any]
 def _of_first_tables(reader: str, path: Path, given: Mapping[str, Any]) -> dict[str, Any]:
     arguments: dict[str, Any] = {"class_order": "text", "keep_index": True, "keep_totals": True}
     arguments["decimal"] = "."
-    files = [file for file in inside(path) if file.suffix.lower() in _FIRST_TABLES[reader]]
+    files = [file for file in visible_entries(path) if file.suffix.lower() in _FIRST_TABLES[reader]]
     if files:
         arguments["files"] = sorted({f"*{file.suffix}" for file in files})
         arguments["by_file"] = given.get("client") is None

@@ -9,9 +9,9 @@ from pathlib import Path
 from typing import NamedTuple
 
 from fluffle.schemas import UserError
-from fluffle.worker.data.client_data import in_order
+from fluffle.worker.data.client_data import natural_sort_key
 from fluffle.worker.data.spellings import PART
-from fluffle.worker.files.reading_summary import some
+from fluffle.worker.files.reading_summary import format_names
 
 #: Folders that operating systems create beside the user's own folders.
 _OF_SYSTEMS = ("__MACOSX", "@eaDir", "$RECYCLE.BIN")
@@ -40,7 +40,7 @@ class Patterns(NamedTuple):
         return any(matches(file, pattern) for pattern in self.included)
 
 
-class Choice(NamedTuple):
+class ChosenFiles(NamedTuple):
     """The files of a folder that are read, in natural order: site-2 before site-10."""
 
     files: list[Path]
@@ -52,7 +52,7 @@ class Choice(NamedTuple):
 
 def choose_files(
     folder: Path, paths: Sequence[Path], formats: Sequence[Sequence[str]], patterns: Patterns
-) -> Choice:
+) -> ChosenFiles:
     """Chooses the files to read among the paths in a folder. Raises: UserError if there are none.
 
     formats: groups of endings. Without patterns, only the first group that occurs is read, because
@@ -69,7 +69,7 @@ def choose_files(
     for pattern in patterns.included:
         matching = [file for file in candidates if matches(file, pattern)]
         if not matching:
-            names = some([file.name for file in candidates]) or "none"
+            names = format_names([file.name for file in candidates]) or "none"
             raise UserError(f"{folder} has no file for files={pattern!r}. Its files: {names}")
         known = [file for file in matching if _ending(file) in endings]
         chosen.update(_one_for_each_name(known, endings) or matching)
@@ -91,15 +91,20 @@ def choose_files(
         else:
             left_out.append(path.name)
     passed = [file.name for file in readable if stem_of(file) not in by_stem]
-    doubts = [] if patterns.included else of_other_format(passed)
-    return Choice(_sorted(chosen), left_out, doubts)
+    doubts = [] if patterns.included else other_format_warnings(passed)
+    return ChosenFiles(_sorted(chosen), left_out, doubts)
 
 
-def of_other_format(names: Sequence[str]) -> list[str]:
+def other_format_warnings(names: Sequence[str]) -> list[str]:
     """Returns the warning about files that are left out because of their format, if any."""
     if not names:
         return []
-    return [f'files of another format are not read: {some(names, 4)}. To read them, add files="*"']
+    return [
+        (
+            f"files of another format are not read: {format_names(names, 4)}. To read them, add "
+            'files="*"'
+        )
+    ]
 
 
 def _of_first_format(files: Sequence[Path], formats: Sequence[Sequence[str]]) -> list[Path]:
@@ -123,7 +128,7 @@ def matches(file: Path, pattern: str) -> bool:
     return file.name == pattern or fnmatchcase(file.name.lower(), pattern.lower())
 
 
-def packed(endings: Sequence[str]) -> tuple[str, ...]:
+def compressed_endings(endings: Sequence[str]) -> tuple[str, ...]:
     """Returns the endings of such files after packing, such as ``.csv.gz``."""
     return tuple(ending + packing for ending in endings for packing in _PACKED)
 
@@ -161,7 +166,7 @@ def check_clients(paths: Sequence[Path], remedy: Callable[[Path], str]) -> None:
         )
 
 
-def read_each_part(training: Path) -> str:
+def split_folder_hint(training: Path) -> str:
     """Returns the remedy for a folder with training files and test files."""
     return (
         f'Read each part separately, beginning with files="*train*" for {training.name}. If they '
@@ -182,13 +187,13 @@ def folders_in(folder: Path) -> list[Path]:
         raise UserError(f"{folder} is a file, not a folder. If it is an archive, unpack it.")
     if not folder.is_dir():
         raise UserError(f"there is no folder {folder}")
-    subfolders = [path for path in inside(folder) if path.is_dir()]
+    subfolders = [path for path in visible_entries(folder) if path.is_dir()]
     if not subfolders:
         raise UserError(f"there are no folders in {folder}")
     return subfolders
 
 
-def inside(folder: Path) -> list[Path]:
+def visible_entries(folder: Path) -> list[Path]:
     """Returns the visible files and folders in a folder, in natural order."""
     return _sorted(filter(_is_visible, folder.iterdir())) if folder.is_dir() else []
 
@@ -199,4 +204,4 @@ def _is_visible(path: Path) -> bool:
 
 
 def _sorted(paths: Iterable[Path]) -> list[Path]:
-    return sorted(paths, key=lambda path: [in_order(part) for part in path.parts])
+    return sorted(paths, key=lambda path: [natural_sort_key(part) for part in path.parts])

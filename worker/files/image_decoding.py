@@ -14,7 +14,7 @@ from PIL import Image, ImageColor, ImageOps, UnidentifiedImageError
 from fluffle.base.errors import printable
 from fluffle.base.sizes import human_bytes
 from fluffle.schemas import UserError
-from fluffle.worker.files.reading_summary import some
+from fluffle.worker.files.reading_summary import format_names
 
 #: The endings of the usual formats of photos.
 _USUAL = (".png", ".jpg", ".jpeg", ".jpe", ".jfif", ".bmp", ".gif", ".webp", ".apng", ".mpo")
@@ -61,7 +61,7 @@ _ALMOST_WHITE = 240
 
 
 @dataclass
-class Pixels:
+class ImageDecoder:
     """Reads pictures of one size and colour mode, and records what users should know about them."""
 
     size: tuple[int, int]
@@ -93,7 +93,7 @@ class Pixels:
         """Returns the warnings about the pictures that were read."""
         if not self.on_black:
             return []
-        names = some([file.name for file in self.on_black], 4)
+        names = format_names([file.name for file in self.on_black], 4)
         doubt = (
             f"white shapes on a transparent ground are put on black: {names}. To give all "
             'pictures one ground, add for example background="gray"'
@@ -122,7 +122,7 @@ class Pixels:
                 with file.open("rb") as opened, Image.open(opened) as image:
                     if getattr(image, "n_frames", 1) > 1 and image.format not in _ONE_PICTURE:
                         self.with_pages.append(file)
-                    seen = self._seen(image, file).convert(mode)
+                    seen = self._normalise_image(image, file).convert(mode)
             scaled = seen.resize(self.size[::-1], Image.Resampling.BILINEAR)
         except UserError:
             raise
@@ -149,7 +149,7 @@ class Pixels:
                 "max_value=4095."
             )
 
-    def _seen(self, image: Image.Image, file: Path) -> Image.Image:
+    def _normalise_image(self, image: Image.Image, file: Path) -> Image.Image:
         """Returns the picture, rotated by its EXIF data, with 8 bits and a background."""
         # Pillow inverts such a TIFF itself if the file has 8 bits or fewer for each pixel.
         zero_is_white = getattr(image, "tag_v2", {}).get(_PHOTOMETRIC) == 0
@@ -157,7 +157,7 @@ class Pixels:
         if self.rotate:
             image = ImageOps.exif_transpose(image)
         if image.mode.startswith(("I", "F")):
-            return self._of_8_bits(image, file, zero_is_white)
+            return self._to_8_bits(image, file, zero_is_white)
         if is_deep:  # Pillow has kept the upper 8 of 16 bits
             bands = [band for band in image.getbands() if band not in "Aa"]
             most = max(int(np.asarray(image.getchannel(band)).max()) for band in bands)
@@ -170,19 +170,19 @@ class Pixels:
             return image
         image = image.convert("RGBA")
         if self.background != "auto":
-            return _on(self.background, image)
-        on_white = _on("white", image)
+            return _add_background(self.background, image)
+        on_white = _add_background("white", image)
         has_shape = np.ptp(np.asarray(image.getchannel("A"))) > 0
         if not has_shape or np.asarray(on_white).min() < _ALMOST_WHITE:
             return on_white
         self.on_black.append(file)
-        return _on("black", image)
+        return _add_background("black", image)
 
     def _note_depth(self, file: Path, largest: int) -> None:
         self.deep = self.deep or file
         self.largest = max(self.largest, largest)
 
-    def _of_8_bits(self, image: Image.Image, file: Path, zero_is_white: bool) -> Image.Image:
+    def _to_8_bits(self, image: Image.Image, file: Path, zero_is_white: bool) -> Image.Image:
         """Returns a grey picture with more than 8 bits a pixel, converted to 8 bits."""
         values = np.asarray(image)
         white = self.max_value or _WHITE_OF_16_BITS
@@ -200,7 +200,7 @@ class Pixels:
         return Image.fromarray(np.rint(brightness * 255).astype(np.uint8))
 
 
-def _on(colour: str, image: Image.Image) -> Image.Image:
+def _add_background(colour: str, image: Image.Image) -> Image.Image:
     return Image.alpha_composite(Image.new("RGBA", image.size, colour), image)
 
 

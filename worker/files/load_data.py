@@ -12,10 +12,10 @@ from numpy.typing import NDArray
 from fluffle.schemas import UserError
 from fluffle.worker import datasets
 from fluffle.worker.data.client_data import ClientData
-from fluffle.worker.data.declared_classes import numbered
-from fluffle.worker.datasets.hub import COLOR_MODES, Split
+from fluffle.worker.data.declared_classes import encode_classes
+from fluffle.worker.datasets.hub import COLOR_MODES, HubSplit
 from fluffle.worker.files.read_images import check_size
-from fluffle.worker.files.reading_summary import line, numbers_of, several, some
+from fluffle.worker.files.reading_summary import format_classes, format_count, format_names, line
 
 
 def load_data(name: str) -> tuple[ClientData, ClientData]:
@@ -88,7 +88,7 @@ def read_hub(
     columns = [x] if isinstance(x, str) else [*x]
     if not columns or y in columns:
         raise UserError(f"x={x!r} must name at least one column, and not the target {y!r}")
-    rows = Split(str(name), split, config, revision)
+    rows = HubSplit(str(name), split, config, revision)
     targets, known = _targets(rows, y, classes)
     whose = None if client is None else _words(rows, client)
     if len(columns) == 1 and rows.has_pictures(columns[0]):
@@ -96,19 +96,19 @@ def read_hub(
     elif size or color_mode:
         raise UserError(f"size and color_mode are only for pictures, but x={x!r} has none")
     else:
-        inputs = _single(rows.values(x)) if isinstance(x, str) else _table(rows, columns)
+        inputs = _to_float32(rows.values(x)) if isinstance(x, str) else _table(rows, columns)
     data = ClientData.by_name(inputs, targets, whose, rows.source, known)
-    facts = [f"{several(len(targets), 'example')} of {some(columns)}"]
-    facts.append(numbers_of(known) if known else f"{y} as numbers")
+    facts = [f"{format_count(len(targets), 'example')} of {format_names(columns)}"]
+    facts.append(format_classes(known) if known else f"{y} as numbers")
     if client is not None:
-        facts.append(f"{several(len(data.clients), 'client')} by {client}")
+        facts.append(f"{format_count(len(data.clients), 'client')} by {client}")
     left_out = [column for column in rows.columns if column not in (*columns, y, client)]
     understood = line(rows.source, facts, left_out)
     return replace(data, understood=understood, columns=() if isinstance(x, str) else (*columns,))
 
 
 def _targets(
-    rows: Split, column: str, classes: Sequence[str] | None
+    rows: HubSplit, column: str, classes: Sequence[str] | None
 ) -> tuple[NDArray[Any], tuple[str, ...]]:
     """Returns the targets, and the names of the classes if the targets are classes."""
     values = rows.values(column)
@@ -116,11 +116,11 @@ def _targets(
     if own and classes is None:
         return values.astype(np.int32), own
     if classes is None and values.dtype.kind != "O":
-        return _single(values), ()
-    return numbered(_words(rows, column), classes, rows.source, target=column)
+        return _to_float32(values), ()
+    return encode_classes(_words(rows, column), classes, rows.source, target=column)
 
 
-def _words(rows: Split, column: str) -> NDArray[np.str_]:
+def _words(rows: HubSplit, column: str) -> NDArray[np.str_]:
     """Returns a text for each example. A label is replaced by its name."""
     values = rows.values(column)
     if values.ndim != 1:
@@ -129,7 +129,7 @@ def _words(rows: Split, column: str) -> NDArray[np.str_]:
     return np.array(names)[values] if names else values.astype(str)
 
 
-def _table(rows: Split, columns: Sequence[str]) -> NDArray[np.float32]:
+def _table(rows: HubSplit, columns: Sequence[str]) -> NDArray[np.float32]:
     """Returns several columns of numbers, shape (examples, columns)."""
     values = [rows.values(column) for column in columns]
     for column, cells in zip(columns, values, strict=True):
@@ -141,6 +141,6 @@ def _table(rows: Split, columns: Sequence[str]) -> NDArray[np.float32]:
     return np.stack(values, axis=1, dtype=np.float32)
 
 
-def _single(values: NDArray[Any]) -> NDArray[Any]:
+def _to_float32(values: NDArray[Any]) -> NDArray[Any]:
     """Models compute with float32, but the hub stores most fractions as float64."""
     return values.astype(np.float32) if values.dtype == np.float64 else values

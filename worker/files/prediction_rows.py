@@ -12,28 +12,32 @@ from typing import Any, Literal
 import numpy as np
 from numpy.typing import NDArray
 
-from fluffle.base.errors import nearest
+from fluffle.base.errors import closest_name
 from fluffle.schemas import UserError
 from fluffle.schemas.metadata.column_mapping import TableMapping
 from fluffle.schemas.metadata.table_encoding import ColumnSummary, Encoding, TableFormat
 from fluffle.worker.data.alignment import TRAINING
-from fluffle.worker.data.column_summaries import summarised
+from fluffle.worker.data.column_summaries import with_summaries
 from fluffle.worker.data.description import Description
 from fluffle.worker.data.description_diff import compare
 from fluffle.worker.data.raw_table import Encoded, Rule
-from fluffle.worker.files.reading_summary import line, several, shortened
-from fluffle.worker.files.study_columns.column_matching import is_outside, mapped_inputs, undeclared
+from fluffle.worker.files.reading_summary import condense_warnings, format_count, line
+from fluffle.worker.files.study_columns.column_matching import (
+    is_outside,
+    mapped_inputs,
+    undeclared_notes,
+)
 from fluffle.worker.files.study_columns.mapping_file import read_mapping
 from fluffle.worker.files.table_formats.data_frames import SOURCE, frame_sheet
-from fluffle.worker.files.table_formats.dispatch import Format, opened, sheet_in
+from fluffle.worker.files.table_formats.dispatch import FormatOptions, read_or_refuse, sheet_in
 from fluffle.worker.files.table_formats.parquet import is_parquet, read_sheet
 from fluffle.worker.files.table_formats.sheet import ColumnRequest, only_features
 from fluffle.worker.files.table_parsing.example_rows import rows_of_empty_cells
 from fluffle.worker.files.table_parsing.features import Features
 from fluffle.worker.files.table_parsing.file_table import FileTable
-from fluffle.worker.files.table_parsing.warnings import doubts_about_words
+from fluffle.worker.files.table_parsing.warnings import category_warnings
 
-_PLAIN = Format(None, None, None, None)
+_PLAIN = FormatOptions(None, None, None, None)
 
 
 def inputs_of(
@@ -60,17 +64,17 @@ def inputs_of(
             "table with the study's names, codes and units, pass mapping=False."
         )
     site = read_mapping(Path(), Path(mapping)) if mapping else None
-    form = Format(delimiter, encoding, sheet, names)
+    form = FormatOptions(delimiter, encoding, sheet, names)
     decimal = decimal or (site.decimal if site else None)
     wanted = only_features(site.own_names(like.features) if site else like.features, decimal)
     usual = like.format or TableFormat()
     if isinstance(table, str | Path) and not is_parquet(Path(table)):
         if site and not any(form):
-            form = Format(site.delimiter, site.encoding, site.sheet, None)
+            form = FormatOptions(site.delimiter, site.encoding, site.sheet, None)
         found = _of_text_or_workbook(Path(table), wanted, form, usual)
         rows = found.with_empty_rows()
     else:
-        found = _of_typed(table, wanted, form)
+        found = _open_typed_table(table, wanted, form)
         rows = found.rows
         found.rows = np.setdiff1d(rows, rows_of_empty_cells(found.sheet, len(rows)))
     is_plain = found.sheet.mark and usual.delimiter != ","
@@ -85,17 +89,19 @@ def inputs_of(
         values, units = features.read(found)
         encoded = features.encoded(values, units, found.source)
     own = Description(columns=like.inputs, table=encoded.table if encoded else None)
-    far = compare(summarised(own, values), Description(summaries=summaries), "these rows", TRAINING)
-    doubts = [*(doubts_about_words(encoded) if encoded else ()), *found.doubts, *map(str, far)]
-    doubts = [*_unlike_the_study(like, values), *doubts]
+    far = compare(
+        with_summaries(own, values), Description(summaries=summaries), "these rows", TRAINING
+    )
+    doubts = [*(category_warnings(encoded) if encoded else ()), *found.doubts, *map(str, far)]
+    doubts = [*_excluded_row_warnings(like, values), *doubts]
     if site:
-        doubts = [*undeclared(site, declared or _possible_columns(like, site)), *doubts]
+        doubts = [*undeclared_notes(site, declared or _possible_columns(like, site)), *doubts]
     if empty := len(rows) - len(found.rows):
-        doubts.append(f"NaN for {several(empty, 'empty row')}")
+        doubts.append(f"NaN for {format_count(empty, 'empty row')}")
     no_rows = found.left_out - found.sheet.left_out
     left_out = [f"{kind} ({count:,}×)" for kind, count in no_rows.items()]
     if doubts or left_out:
-        warnings.warn(line(found.source, shortened(doubts), left_out), stacklevel=3)
+        warnings.warn(line(found.source, condense_warnings(doubts), left_out), stacklevel=3)
     # The caller matches predictions to rows by position.
     x = np.full((len(rows), len(like.inputs)), np.nan, np.float32)
     x[np.isin(rows, found.rows)] = encoded.table.inputs(encoded.encoding) if encoded else values
@@ -110,12 +116,12 @@ def _possible_columns(like: Encoding, mapping: TableMapping) -> list[str]:
     others = [
         name
         for name, entry in mapping.columns.items()
-        if not nearest(name, unmapped) and entry.name not in unmapped
+        if not closest_name(name, unmapped) and entry.name not in unmapped
     ]
     return [*like.features, *others]
 
 
-def _unlike_the_study(like: Encoding, values: NDArray[np.float32]) -> Iterator[str]:
+def _excluded_row_warnings(like: Encoding, values: NDArray[np.float32]) -> Iterator[str]:
     """Yields a warning for each column with cells for which a study leaves out a row."""
     if not any(column.range for column in like.columns):
         return
@@ -123,43 +129,47 @@ def _unlike_the_study(like: Encoding, values: NDArray[np.float32]) -> Iterator[s
         if column.range and (count := int(is_outside(cells, *column.range).sum())):
             yield (
                 f"{column.name} is not within {column.range[0]:g} to {column.range[1]:g} in "
-                f"{several(count, 'row')}. For other units and codes, use mapping="
+                f"{format_count(count, 'row')}. For other units and codes, use mapping="
             )
         if not column.mark_missing and (count := int(np.isnan(cells).sum())):
-            yield f"{column.name} is empty in {several(count, 'row')}, but never was in training"
+            yield (
+                f"{column.name} is empty in {format_count(count, 'row')}, but never was in training"
+            )
 
 
-def _of_typed(table: Any, wanted: ColumnRequest, form: Format) -> FileTable:
+def _open_typed_table(table: Any, wanted: ColumnRequest, form: FormatOptions) -> FileTable:
     is_file = isinstance(table, str | Path)
     source = str(table) if is_file else SOURCE
     if any(form):
         raise UserError(f"delimiter=, encoding=, sheet= and names= do not apply to {source}")
-    sheet = opened(Path(source), read_sheet if is_file else lambda _: frame_sheet(table))
+    sheet = read_or_refuse(Path(source), read_sheet if is_file else lambda _: frame_sheet(table))
     sheet.has_only_examples = True
     return FileTable(source, sheet, wanted)
 
 
 def _of_text_or_workbook(
-    file: Path, wanted: ColumnRequest, given: Format, usual: TableFormat
+    file: Path, wanted: ColumnRequest, given: FormatOptions, usual: TableFormat
 ) -> FileTable:
     """Returns the table in the first format that has its columns."""
     errors = []
     for form in [given] if any(given) else _formats(usual):
         read = partial(sheet_in, wanted=wanted.named, is_alone=any(given))
         try:
-            sheet = opened(file, partial(read, form=form))
+            sheet = read_or_refuse(file, partial(read, form=form))
             if sheet.is_code_page and usual.encoding and not form.encoding:
-                sheet = opened(file, partial(read, form=form._replace(encoding=usual.encoding)))
+                sheet = read_or_refuse(
+                    file, partial(read, form=form._replace(encoding=usual.encoding))
+                )
             return FileTable(str(file), sheet, wanted)
         except UserError as error:
             errors.append(error)
     raise errors[0]
 
 
-def _formats(usual: TableFormat) -> Iterator[Format]:
+def _formats(usual: TableFormat) -> Iterator[FormatOptions]:
     """The encoding comes last, because a code page would also read UTF-8, but wrongly."""
     yield _PLAIN
     without_targets = usual.names and [name for name in usual.names if name not in usual.targets]
     for encoding, names in product((None, usual.encoding), (usual.names, without_targets)):
-        if any(form := Format(usual.delimiter, encoding, usual.sheet, names)):
+        if any(form := FormatOptions(usual.delimiter, encoding, usual.sheet, names)):
             yield form

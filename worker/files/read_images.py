@@ -12,27 +12,37 @@ from typing import Any, Literal, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from fluffle.base.errors import needs
+from fluffle.base.errors import requires_extra
 from fluffle.schemas import UserError
-from fluffle.worker.data.client_data import ClientData, doubts_about_empty
-from fluffle.worker.data.declared_classes import check_class_order, doubts_about_numbers, numbered
+from fluffle.worker.data.client_data import ClientData, empty_client_warnings
+from fluffle.worker.data.declared_classes import (
+    check_class_order,
+    encode_classes,
+    numbering_warnings,
+)
 from fluffle.worker.data.spellings import ClassOrder
-from fluffle.worker.data.timestamps import as_times, doubts_about_times
+from fluffle.worker.data.timestamps import as_times, time_warnings
 from fluffle.worker.files.folder_listing import (
     Patterns,
     check_clients,
     folders_in,
-    inside,
-    of_other_format,
+    other_format_warnings,
+    visible_entries,
 )
-from fluffle.worker.files.reading_summary import line, numbers_of, passed_over, several, shortened
-from fluffle.worker.files.resumed_arguments import remembered
+from fluffle.worker.files.reading_summary import (
+    condense_warnings,
+    format_classes,
+    format_count,
+    format_skipped,
+    line,
+)
+from fluffle.worker.files.resumed_arguments import record_readings
 from fluffle.worker.files.table_formats.sheet import check_split_arguments
 
 _SHOWN_ENDINGS = ".png, .jpg, .jpeg, .tif, .bmp, .gif, .webp"
 
 
-@remembered
+@record_readings
 def read_images(
     folder: str | Path,
     *,
@@ -92,14 +102,14 @@ def read_images(
     check_size(size)
     check_split_arguments(group, shared_groups, time, time_format)
     check_class_order(class_order)
-    with needs("data", "reading images needs Pillow"):
-        from fluffle.worker.files.image_decoding import Pixels
+    with requires_extra("data", "reading images needs Pillow"):
+        from fluffle.worker.files.image_decoding import ImageDecoder
     height, width = map(int, size)
-    pixels = Pixels((height, width), color_mode, background, rotate, max_value)
+    pixels = ImageDecoder((height, width), color_mode, background, rotate, max_value)
     top = Path(folder)
     contents = _Contents(top, by_client, Patterns.of(files))
     if not contents.patterns.included and (by_client or classes is None):
-        check_clients([path for path in inside(top) if path.is_dir()], _read_each_part)
+        check_clients([path for path in visible_entries(top) if path.is_dir()], _split_folder_hint)
     contents.search()
     pictures = contents.pictures
     paths = [picture.file.relative_to(top).as_posix() for picture in pictures if group or time]
@@ -109,35 +119,35 @@ def read_images(
     if time:
         texts = _found_in(paths, time, "time")
         times = as_times(texts, str(top), time_format)
-        doubts += () if time_format else doubts_about_times(texts, times, "time=")
+        doubts += () if time_format else time_warnings(texts, times, "time=")
     x = pixels.room_for(len(pictures), top)
     for index, picture in enumerate(pictures):
         x[index] = pixels.of(picture.file)
     pixels.check_depth()
     # Compare only the names, since a client may lack a class.
     labels = np.array([picture.label for picture in pictures])
-    y, known = numbered(labels, classes, str(folder), contents.classes, order=class_order)
+    y, known = encode_classes(labels, classes, str(folder), contents.classes, order=class_order)
     kind = "grey" if color_mode == "grayscale" else "in colour"
     facts = [
-        f"{several(len(x), 'picture')} of {height} × {width}, {kind}",
-        numbers_of(known, "folder"),
+        f"{format_count(len(x), 'picture')} of {height} × {width}, {kind}",
+        format_classes(known, "folder"),
     ]
     owners = None
     number_of: dict[str, int] = {}
-    doubts += [*of_other_format(contents.of_other_format), *pixels.doubts()]
+    doubts += [*other_format_warnings(contents.of_other_format), *pixels.doubts()]
     if by_client:
         numbers = [number_of.setdefault(picture.client, len(number_of)) for picture in pictures]
         owners = np.array(numbers, np.int32)
-        facts.append(f"{several(len(number_of), 'client')} by folder")
-        doubts += doubts_about_empty([c.name for c in folders_in(top) if c.name not in number_of])
-    if classes is None:
-        doubts += _doubts_about_names(contents.classes)
-        doubts += doubts_about_numbers(
-            contents.classes, known, class_order, "classes=train.classes"
+        facts.append(f"{format_count(len(number_of), 'client')} by folder")
+        doubts += empty_client_warnings(
+            [c.name for c in folders_in(top) if c.name not in number_of]
         )
-    shown = shortened(doubts)
+    if classes is None:
+        doubts += _spelling_warnings(contents.classes)
+        doubts += numbering_warnings(contents.classes, known, class_order, "classes=train.classes")
+    shown = condense_warnings(doubts)
     pages = [f"further pages of {file.name}" for file in pixels.with_pages]
-    left_out = passed_over([*map(contents.name_of, contents.left_out), *pages])
+    left_out = format_skipped([*map(contents.name_of, contents.left_out), *pages])
     understood = line(top.resolve().name, [*facts, *shown], left_out)
     return ClientData(
         x,
@@ -194,9 +204,9 @@ class _Contents:
     def search(self) -> None:
         """Find the pictures. Raises: UserError if they are not in folders of classes."""
         if self.by_client:
-            self.left_out += [path for path in inside(self.top) if not path.is_dir()]
+            self.left_out += [path for path in visible_entries(self.top) if not path.is_dir()]
             for client in folders_in(self.top):
-                if inside(client):
+                if visible_entries(client):
                     self._add_client(client)
         else:
             self._add_client(self.top)
@@ -214,8 +224,8 @@ class _Contents:
     def _add_client(self, client: Path) -> None:
         from fluffle.worker.files.image_decoding import is_picture
 
-        files = [path for path in inside(client) if not path.is_dir()]
-        if len(files) == len(inside(client)) and any(map(is_picture, files)):
+        files = [path for path in visible_entries(client) if not path.is_dir()]
+        if len(files) == len(visible_entries(client)) and any(map(is_picture, files)):
             remedy = (
                 f"Create a folder for each class, {client}/CLASS, and move the images of the "
                 "class into its folder"
@@ -226,7 +236,7 @@ class _Contents:
         for folder in folders_in(client):
             self.classes.setdefault(folder.name, folder)
             chosen = self._choose(folder)
-            for path in inside(folder):
+            for path in visible_entries(folder):
                 if path in chosen:
                     self.pictures.append(_Picture(path, client.name, folder.name))
                 else:
@@ -237,7 +247,7 @@ class _Contents:
         """Returns the pictures to read in the folder of a class."""
         from fluffle.worker.files.image_decoding import is_picture, is_special
 
-        paths = inside(folder)
+        paths = visible_entries(folder)
         pictures = [path for path in paths if not path.is_dir() and is_picture(path)]
         if paths and not pictures:
             remedy = "Remove the folder."
@@ -258,14 +268,14 @@ class _Contents:
         return set(pictures).difference(special)
 
 
-def _read_each_part(training: Path) -> str:
+def _split_folder_hint(training: Path) -> str:
     return (
         f"Read each part separately, beginning with {training}. If they are clients or classes, "
         'write files="*".'
     )
 
 
-def _doubts_about_names(classes: Mapping[str, Path]) -> Iterator[str]:
+def _spelling_warnings(classes: Mapping[str, Path]) -> Iterator[str]:
     """Yields a warning if two clients spell the name of a class differently."""
     spellings: dict[str, list[Path]] = {}
     for name, folder in classes.items():

@@ -9,7 +9,7 @@ from typing import Any, Literal
 import numpy as np
 from numpy.typing import NDArray
 
-from fluffle.base.errors import needs
+from fluffle.base.errors import requires_extra
 from fluffle.schemas import UserError
 from fluffle.worker.files.table_parsing.encoding_arguments import Like, encoding_in
 
@@ -47,7 +47,7 @@ def read_inputs(
     """
     if like is None:
         raise UserError("like= is None. Pass the training data, or their encoding.")
-    with needs("data", "reading tables needs pyarrow"):
+    with requires_extra("data", "reading tables needs pyarrow"):
         from fluffle.worker.files.prediction_rows import inputs_of
     return inputs_of(
         table,

@@ -15,17 +15,22 @@ from numpy.typing import NDArray
 
 from fluffle.base.errors import printable
 from fluffle.schemas import UserError
-from fluffle.worker.data.client_data import ClientData, doubts_about_empty
+from fluffle.worker.data.client_data import ClientData, empty_client_warnings
 from fluffle.worker.files.folder_listing import (
     Patterns,
     check_clients,
     choose_files,
-    inside,
-    read_each_part,
+    split_folder_hint,
+    visible_entries,
 )
-from fluffle.worker.files.reading_summary import line, passed_over, several, shortened
-from fluffle.worker.files.resumed_arguments import remembered
-from fluffle.worker.files.table_parsing.name_warnings import doubts_about
+from fluffle.worker.files.reading_summary import (
+    condense_warnings,
+    format_count,
+    format_skipped,
+    line,
+)
+from fluffle.worker.files.resumed_arguments import record_readings
+from fluffle.worker.files.table_parsing.name_warnings import name_warnings
 
 #: Usual names of the arrays with inputs and targets, in lower case and without "train" or "test".
 _NAMES = {
@@ -37,7 +42,7 @@ _PART = re.compile(r"^(train|test|val)(ing|idation|id)?[_. -]?|[_. -]?(train|tes
 _BROKEN = (OSError, ValueError, TypeError, EOFError, zipfile.BadZipFile, zlib.error)
 
 
-@remembered
+@record_readings
 def read_npz(
     path: str | Path,
     *,
@@ -71,13 +76,13 @@ def read_npz(
         if client is not None:
             raise UserError(f"{path} is a folder with one file for each client. Omit client=")
         patterns = Patterns.of(files)
-        choice = choose_files(path, inside(path), [[".npz"]], patterns)
+        choice = choose_files(path, visible_entries(path), [[".npz"]], patterns)
         if not patterns.included:
-            check_clients(choice.files, read_each_part)
+            check_clients(choice.files, split_folder_hint)
         loaded = {file.stem: _load(file, x, y, None) for file in choice.files}
         first = next(iter(loaded.values()))
         data = _joined(path, loaded)
-        doubts += doubts_about_empty([name for name in loaded if not len(loaded[name].y)])
+        doubts += empty_client_warnings([name for name in loaded if not len(loaded[name].y)])
         unused = [f"array {name}" for arrays in loaded.values() for name in arrays.others]
         left_out = [*choice.left_out, *dict.fromkeys(unused)]
     else:
@@ -90,20 +95,20 @@ def read_npz(
             )
         data = ClientData.by_name(first.x, first.y, first.clients, str(path))
         if client is not None and first.clients is not None:
-            doubts += doubts_about(client, first.clients.astype(str), "client")
+            doubts += name_warnings(client, first.clients.astype(str), "client")
         left_out = first.others
     facts = [
-        several(len(data.y), "example"),
+        format_count(len(data.y), "example"),
         f"input {first.name_x} of {_shape(data.x)}",
         f"target {first.name_y} ({_kind(data)})",
     ]
     if data.clients:
-        facts.append(f"{several(len(data.clients), 'client')} by {client or 'file'}")
+        facts.append(f"{format_count(len(data.clients), 'client')} by {client or 'file'}")
     for name, array in ((first.name_x, data.x), (first.name_y, data.y)):
         if array.dtype.kind not in "biufSU":
             doubts.append(f"{name} has dtype {array.dtype}. Convert it to real numbers to train")
-    shown = shortened([*doubts, *data.doubts_about_scale()])
-    understood = line(path.resolve().name, [*facts, *shown], passed_over(left_out))
+    shown = condense_warnings([*doubts, *data.doubts_about_scale()])
+    understood = line(path.resolve().name, [*facts, *shown], format_skipped(left_out))
     return replace(data, understood=understood, doubts=shown)
 
 

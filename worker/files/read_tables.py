@@ -7,16 +7,16 @@ from dataclasses import fields, replace
 from pathlib import Path
 from typing import Any
 
-from fluffle.base.errors import needs
+from fluffle.base.errors import requires_extra
 from fluffle.schemas.metadata.table_encoding import TableFormat
 from fluffle.worker.data.alignment import description_of
 from fluffle.worker.data.client_data import ClientData
 from fluffle.worker.data.reader_log import JOURNAL
-from fluffle.worker.data.reading_context import is_made_up
+from fluffle.worker.data.reading_context import needs_synthetic_rows
 from fluffle.worker.data.spellings import ClassOrder
-from fluffle.worker.files.folder_listing import Choice
-from fluffle.worker.files.resumed_arguments import remembered
-from fluffle.worker.files.study_columns.synthetic_rows import made_up_sheet
+from fluffle.worker.files.folder_listing import ChosenFiles
+from fluffle.worker.files.resumed_arguments import record_readings
+from fluffle.worker.files.study_columns.synthetic_rows import synthetic_sheet
 from fluffle.worker.files.table_formats.sheet import ColumnRequest, Dropped, Sheet, TargetKind
 from fluffle.worker.files.table_parsing.encoding_arguments import (
     Categories,
@@ -35,7 +35,7 @@ from fluffle.worker.files.table_parsing.source_files import (
 )
 
 
-@remembered
+@record_readings
 def read_csv(
     path: str | Path,
     *,
@@ -139,10 +139,10 @@ def read_csv(
     wanted, request = _requests(locals())
 
     def read(file: Path) -> Sheet:
-        from fluffle.worker.files.table_formats.dispatch import Format, sheet_in
+        from fluffle.worker.files.table_formats.dispatch import FormatOptions, sheet_in
 
         named = [name for name in wanted.named if name not in source.cells_in_path(file)]
-        form = Format(delimiter, encoding, sheet, names)
+        form = FormatOptions(delimiter, encoding, sheet, names)
         return sheet_in(file, named, form, is_alone=file == Path(path))
 
     source = source_of(Path(path), TABLE_SUFFIXES, wanted, files, by_file)
@@ -155,7 +155,7 @@ def read_csv(
     return replace(data, format=TableFormat(**given)) if any(given.values()) else data
 
 
-@remembered
+@record_readings
 def read_parquet(
     path: str | Path,
     *,
@@ -273,11 +273,11 @@ def read_frame(
         ('age', 'sex=f', 'sex=m')
     """
     wanted, request = _requests(locals())
-    with needs("data", "reading tables needs pyarrow"):
+    with requires_extra("data", "reading tables needs pyarrow"):
         from fluffle.worker.files.table_formats.data_frames import SOURCE, frame_sheet
         from fluffle.worker.files.table_parsing.examples import read_tables
     name = Path(SOURCE)
-    source = TableSource(name, Choice([name], [], []), client)
+    source = TableSource(name, ChosenFiles([name], [], []), client)
     data = read_tables(source, wanted, request, lambda _: frame_sheet(frame))
     JOURNAL.add(f"{SOURCE} of {len(data.y):,} rows", len(data.y), description_of(data.examples))
     return data
@@ -298,12 +298,12 @@ def _read_files(
     read: Callable[[Path], Sheet],
 ) -> ClientData:
     """As ``read_tables``, for a path that may be missing."""
-    with needs("data", "reading tables needs pyarrow"):
+    with requires_extra("data", "reading tables needs pyarrow"):
         from fluffle.worker.files.table_parsing.examples import read_tables
-    if not (is_made_up(source.path) and wanted.features):
+    if not (needs_synthetic_rows(source.path) and wanted.features):
         return read_tables(source, wanted, request, read)
     rules = request.rules(wanted.features, str(source.path))
     classes = wanted.classes or request.classes
     wanted = replace(wanted, time_format=None)  # the made-up times are numbers
-    data = read_tables(source, wanted, request, lambda _: made_up_sheet(wanted, classes, rules))
+    data = read_tables(source, wanted, request, lambda _: synthetic_sheet(wanted, classes, rules))
     return replace(data, understood="")

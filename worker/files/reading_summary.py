@@ -28,7 +28,7 @@ def line(source: object, facts: Iterable[str], left_out: Iterable[str] = ()) -> 
     return " ".join(f"{source}: {'; '.join(parts)}".split())  # cells may have several lines
 
 
-def shortened(doubts: Iterable[str]) -> tuple[str, ...]:
+def condense_warnings(doubts: Iterable[str]) -> tuple[str, ...]:
     """Returns each warning once. If there are many: the first ones, and how many follow."""
     distinct = [*dict.fromkeys(doubts)]
     if len(distinct) <= _DOUBTS + 1:
@@ -36,20 +36,20 @@ def shortened(doubts: Iterable[str]) -> tuple[str, ...]:
     return (*distinct[:_DOUBTS], f"{len(distinct) - _DOUBTS:,} more warnings")
 
 
-def several(count: int, singular: str, plural: str = "") -> str:
+def format_count(count: int, singular: str, plural: str = "") -> str:
     """Returns ``1 row`` or ``1,200 rows``. The default plural is the singular with an s."""
     word = singular if count == 1 else plural or f"{singular}s"
     return f"{count:,} {word}"
 
 
-def some(names: Sequence[str], limit: int = 8) -> str:
+def format_names(names: Sequence[str], limit: int = 8) -> str:
     """Returns at most ``limit`` names with commas between them, and the number of the others."""
     if len(names) <= limit:
         return ", ".join(names)
     return f"{', '.join(names[: limit - 1])} and {len(names) - limit + 1:,} others"
 
 
-def numbers_of(classes: Sequence[str], what: str = "") -> str:
+def format_classes(classes: Sequence[str], what: str = "") -> str:
     """Returns the number that stands for each class, such as ``2 classes: cat = 0, dog = 1``.
 
     what: a word, such as ``folder``, before each class whose name begins with a digit.
@@ -58,17 +58,17 @@ def numbers_of(classes: Sequence[str], what: str = "") -> str:
         f"{what} {name} = {number}".strip() if name[:1].isdigit() else f"{name} = {number}"
         for number, name in enumerate(classes)
     ]
-    return f"{several(len(named), 'class', 'classes')}: {some(named, 20)}"
+    return f"{format_count(len(named), 'class', 'classes')}: {format_names(named, 20)}"
 
 
-def passed_over(names: Sequence[str]) -> list[str]:
+def format_skipped(names: Sequence[str]) -> list[str]:
     """Returns the names of left-out files. If there are many: their number, and some names."""
     if len(names) <= 8:
         return [*names]
-    return [f"{len(names):,} files ({some(names)})"]
+    return [f"{len(names):,} files ({format_names(names)})"]
 
 
-def counts_rows(column: NDArray[np.float32]) -> bool:
+def is_row_counter(column: NDArray[np.float32]) -> bool:
     """Returns whether the column counts 0, 1, 2, … or 1, 2, 3, …, as row numbers do."""
     return len(column) >= _FEW and column[0] in (0, 1) and bool((np.diff(column) == 1).all())
 

@@ -24,7 +24,7 @@ from fluffle.worker.data.alignment import description_of
 from fluffle.worker.data.client_data import ClientData
 from fluffle.worker.data.fingerprints import facts_of
 from fluffle.worker.data.reader_log import JOURNAL
-from fluffle.worker.data.reading_context import is_made_up
+from fluffle.worker.data.reading_context import needs_synthetic_rows
 from fluffle.worker.files import earlier
 
 _log = logging.getLogger(__name__)
@@ -36,20 +36,20 @@ _NAMING = ("target", "y", "sheet", "files")
 _MAX_CLIENTS = 1000
 
 
-def remembered(read: Callable[P, ClientData]) -> Callable[P, ClientData]:
+def record_readings(read: Callable[P, ClientData]) -> Callable[P, ClientData]:
     """Decorates a reader, so that it follows the run's description and records its result."""
 
     @wraps(read)
     def read_as_before(*args: P.args, **kwargs: P.kwargs) -> ClientData:
         given: dict[str, Any] = kwargs
         path = Path(str(args[0] if args else given.get("path", given.get("folder")))).resolve()
-        if is_made_up(path):
+        if needs_synthetic_rows(path):
             return read(*args, **kwargs)
         choice = ", ".join(str(given[key]) for key in _NAMING if given.get(key) is not None)
         arguments = earlier.with_defaults(read.__name__, path, given)
         read_with = partial(read, *args, **arguments)
         data = read_with()
-        if (before := stored_readings.facts_before(path, choice)) is not None:
+        if (before := stored_readings.stored_facts(path, choice)) is not None:
             if given.get("features") is None and given.get("like") is None:
                 data = _with_columns(data, before.features, path, read_with)
             if given.get("classes") is None:
@@ -79,7 +79,7 @@ def _with_columns(
         data = replace(read_with(features=columns), columns_are_listed=False)
     except UserError:  # a column is missing now, which the comparison with the run reports
         return data
-    _say_as_before(path, "columns", columns)
+    _log_kept_order(path, "columns", columns)
     return data
 
 
@@ -90,10 +90,10 @@ def _with_classes(data: ClientData, known: tuple[str, ...], path: Path) -> Clien
         return data
     number_of = {label: number for number, label in enumerate(classes)}
     numbers = np.array([number_of[label] for label in data.classes], data.y.dtype)
-    _say_as_before(path, "classes", classes)
+    _log_kept_order(path, "classes", classes)
     return replace(data, y=numbers[data.y], classes=classes)
 
 
-def _say_as_before(path: Path, what: str, names: Sequence[str]) -> None:
+def _log_kept_order(path: Path, what: str, names: Sequence[str]) -> None:
     listed = printable(", ".join(names), 200)
     _log.info("%s: this run keeps its %s, in this order: %s", path.name, what, listed)

@@ -20,14 +20,14 @@ from fluffle.worker.data.raw_table import Encoded, RawTable, Rule
 from fluffle.worker.data.reader_log import JOURNAL
 from fluffle.worker.data.reading_context import check_may_learn, is_at_site, lacks_files
 from fluffle.worker.files.folder_listing import stem_of
-from fluffle.worker.files.reading_summary import line, several
+from fluffle.worker.files.reading_summary import format_count, line
 from fluffle.worker.files.study_columns.mapping_file import read_mapping
-from fluffle.worker.files.study_columns.synthetic_rows import made_up_values
-from fluffle.worker.files.study_data import study_fit
+from fluffle.worker.files.study_columns.synthetic_rows import synthetic_values
+from fluffle.worker.files.study_data import match_study_data
 from fluffle.worker.files.table_parsing.source_files import tables_in
 
 if TYPE_CHECKING:
-    from fluffle.worker.files.study_columns.column_matching import Fit
+    from fluffle.worker.files.study_columns.column_matching import TableMatch
 
 
 class StudyTable:
@@ -79,7 +79,7 @@ class StudyTable:
         task = self._task
         task._fluffle_has_read_table = True
         if lacks_files():
-            return self._encoded({one.name: made_up_values(one) for one in self._columns}, "")
+            return self._encoded({one.name: synthetic_values(one) for one in self._columns}, "")
         is_folder = task.clients and not is_at_site() and task.data_dir.is_dir()
         mappings = {task.data_dir: task._fluffle_mapping}
         if is_folder:
@@ -97,18 +97,18 @@ class StudyTable:
         JOURNAL.add(str(task.data_dir), len(data.y), description_of(data.examples))
         return data
 
-    def _fit(self, data: Path, mapping: TableMapping | None) -> Fit:
-        fit = study_fit(data, self._columns, mapping)
+    def _fit(self, data: Path, mapping: TableMapping | None) -> TableMatch:
+        fit = match_study_data(data, self._columns, mapping)
         fit.check()
         return fit
 
-    def _line(self, fit: Fit) -> str:
+    def _line(self, fit: TableMatch) -> str:
         """Returns a line that says how the data were read."""
-        inputs = [several(self.inputs, "input")] if self._features else []
-        facts = [several(len(fit.kept), "row"), *inputs, *fit.notes]
+        inputs = [format_count(self.inputs, "input")] if self._features else []
+        facts = [format_count(len(fit.kept), "row"), *inputs, *fit.notes]
         facts += [f"{one.column.name}: {one.text}" for one in fit.columns if one.column.file]
         left_out = [
-            f"{several(len(one.left_out), 'row')} without a plausible {one.column.name}"
+            f"{format_count(len(one.left_out), 'row')} without a plausible {one.column.name}"
             for one in fit.columns
             if len(one.left_out) and not one.column.file
         ]
@@ -145,7 +145,7 @@ class StudyTable:
         )
 
 
-def _values(fit: Fit) -> dict[str, NDArray[Any]]:
+def _values(fit: TableMatch) -> dict[str, NDArray[Any]]:
     kept = fit.kept
     values = {one.column.name: np.asarray(one.values)[kept] for one in fit.columns}
     folder = fit.file.absolute()
@@ -154,7 +154,7 @@ def _values(fit: Fit) -> dict[str, NDArray[Any]]:
     return values
 
 
-def _figures(fit: Fit) -> dict[str, NDArray[Any]]:
+def _figures(fit: TableMatch) -> dict[str, NDArray[Any]]:
     kept = fit.kept
     return {name: own[kept] for one in fit.columns for name, own in one.figures.items()}
 

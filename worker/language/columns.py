@@ -9,9 +9,9 @@ from typing import Any, NamedTuple
 
 from fluffle.base.errors import printable
 from fluffle.schemas import UserError
-from fluffle.worker.files.table_formats.sheet import same_name
+from fluffle.worker.files.table_formats.sheet import column_key
 from fluffle.worker.language.chats import Chat, as_list, chat_of, has_messages, is_answer
-from fluffle.worker.language.text_files import Rows
+from fluffle.worker.language.text_files import TextRows
 
 #: The columns that need no argument.
 _MESSAGES = ("messages", "conversations", "conversation")
@@ -54,12 +54,12 @@ class Columns:
         return ", ".join(f"{key}={value!r}" for key, value in self.arguments.items())
 
 
-def columns_in(rows: Rows, others: list[str]) -> Columns:
+def columns_in(rows: TextRows, others: list[str]) -> Columns:
     """Returns the columns that have well-known names. others: columns with another use.
 
     Raises: UserError unless there is exactly one way to read the rows.
     """
-    has = {same_name(str(name)): name for name in rows.columns}
+    has = {column_key(str(name)): name for name in rows.columns}
     ways = [Columns(messages=has[name]) for name in _MESSAGES if name in has]
     more = [has[name] for name in _AFTER_PROMPT if name in has and has[name] not in others]
     for prompt, answer in product(_PROMPTS, _ANSWERS):
@@ -88,13 +88,13 @@ class ChatColumns(NamedTuple):
     tools: str | None = None
 
 
-def chat_columns_in(rows: Rows, used: list[str]) -> ChatColumns:
+def chat_columns_in(rows: TextRows, used: list[str]) -> ChatColumns:
     """Returns those of the well-known columns that have no other use."""
-    has = {same_name(str(name)): name for name in rows.columns if name not in used}
+    has = {column_key(str(name)): name for name in rows.columns if name not in used}
     return ChatColumns(next((has[name] for name in _SYSTEM if name in has), None), has.get("tools"))
 
 
-def check_columns(rows: Rows, names: list[str]) -> None:
+def check_columns(rows: TextRows, names: list[str]) -> None:
     """Raises: UserError if the rows lack one of these columns."""
     known = rows.columns
     for name in names:
@@ -102,11 +102,11 @@ def check_columns(rows: Rows, names: list[str]) -> None:
             raise UserError(f"{_listed(rows)}, but no column {name!r}")
 
 
-def _listed(rows: Rows) -> str:
+def _listed(rows: TextRows) -> str:
     return f"{rows.source} has the columns {printable(', '.join(map(str, rows.columns)), 300)}"
 
 
-def text_at(rows: Rows, row: int, column: str) -> str:
+def text_at(rows: TextRows, row: int, column: str) -> str:
     """Returns a cell as a text; "" for an empty one."""
     cell = rows.cells[row].get(column)
     if isinstance(cell, list | Mapping | bytes):
@@ -115,7 +115,7 @@ def text_at(rows: Rows, row: int, column: str) -> str:
     return "" if cell is None or not str(cell).strip() else str(cell)
 
 
-def name_at(rows: Rows, row: int, column: str) -> str:
+def name_at(rows: TextRows, row: int, column: str) -> str:
     """Returns a cell that names a client or a class. Raises: UserError if it is empty."""
     name = text_at(rows, row, column).strip()
     if name and column in rows.classes:
@@ -125,7 +125,7 @@ def name_at(rows: Rows, row: int, column: str) -> str:
     return name
 
 
-def chat_at(rows: Rows, row: int, columns: Columns, system: str | None) -> Chat:
+def chat_at(rows: TextRows, row: int, columns: Columns, system: str | None) -> Chat:
     """Returns a row's messages; none if its prompt or an answer is empty.
 
     system: the column with the system's message.
@@ -154,7 +154,7 @@ def chat_at(rows: Rows, row: int, columns: Columns, system: str | None) -> Chat:
     return chat
 
 
-def _messages_at(rows: Rows, row: int, columns: tuple[str, ...], role: str) -> list[Any]:
+def _messages_at(rows: TextRows, row: int, columns: tuple[str, ...], role: str) -> list[Any]:
     """A prompt or an answer is a text, or a list of messages as in TRL's data."""
     cell = as_list(rows.cells[row].get(columns[0]))
     # An answer in JSON may look like messages.
@@ -165,7 +165,7 @@ def _messages_at(rows: Rows, row: int, columns: tuple[str, ...], role: str) -> l
     return [{"role": role, "content": text}] if text else []
 
 
-def tools_at(rows: Rows, row: int, column: str | None) -> list[Any] | None:
+def tools_at(rows: TextRows, row: int, column: str | None) -> list[Any] | None:
     """Returns the descriptions of the tools that a chat may call."""
     tools = as_list(rows.cells[row].get(column)) if column else None
     if tools and not (isinstance(tools, list) and all(isinstance(one, dict) for one in tools)):

@@ -13,9 +13,9 @@ from numpy.typing import NDArray
 
 from fluffle.schemas import UserError
 from fluffle.worker.data.client_data import ClientData
-from fluffle.worker.data.declared_classes import numbered
-from fluffle.worker.data.partitions import some_of_each
-from fluffle.worker.files.reading_summary import line, numbers_of, several
+from fluffle.worker.data.declared_classes import encode_classes
+from fluffle.worker.data.partitions import sample_per_owner
+from fluffle.worker.files.reading_summary import format_classes, format_count, line
 from fluffle.worker.language import tokenisation
 from fluffle.worker.language.columns import (
     ChatColumns,
@@ -27,8 +27,8 @@ from fluffle.worker.language.columns import (
     text_at,
     tools_at,
 )
-from fluffle.worker.language.labels import in_order_of
-from fluffle.worker.language.text_files import Rows
+from fluffle.worker.language.labels import align_labels
+from fluffle.worker.language.text_files import TextRows
 from fluffle.worker.language.tokenisation import Tokens
 
 #: The key under which an item has its class or its category.
@@ -72,13 +72,13 @@ class Texts:
             nearest = np.rint(counts * share)
             return np.minimum(nearest if nearest.any() else 1, counts - 1)
 
-        is_test = some_of_each(owners[firsts], np.random.default_rng(0), many)[row_of]
+        is_test = sample_per_owner(owners[firsts], np.random.default_rng(0), many)[row_of]
         if not is_test.any():
             raise UserError("no client has two texts, so none is left to test. Pass test=FILE.")
         said = f"{self.understood}. Held out for the test: {is_test.sum():,}"
-        return self._only(~is_test, said), self._only(is_test, said)
+        return self._subset(~is_test, said), self._subset(is_test, said)
 
-    def _only(self, chosen: NDArray[np.bool_], understood: str) -> Texts:
+    def _subset(self, chosen: NDArray[np.bool_], understood: str) -> Texts:
         data = self.data
         owners = None if data.owners is None else data.owners[chosen]
         data = replace(data, x=data.x[chosen], y=data.y[chosen], owners=owners)
@@ -100,7 +100,7 @@ class Reader:
     of_model: Sequence[str] = ()
     beside: ChatColumns = field(default_factory=ChatColumns)
 
-    def texts(self, rows: Rows) -> Texts:
+    def texts(self, rows: TextRows) -> Texts:
         """Returns the examples."""
         check_columns(rows, self._used)
         if self.columns.messages and not self.tokenizer.chat_template:
@@ -111,14 +111,16 @@ class Reader:
         beside = ChatColumns() if self.columns.text else chat_columns_in(rows, self._used)
         return replace(self, beside=beside)._texts(rows)
 
-    def _texts(self, rows: Rows) -> Texts:
+    def _texts(self, rows: TextRows) -> Texts:
         counts: Counter[str] = Counter()
         found = [
-            (row, one) for row in range(len(rows.cells)) for one in self._at(rows, row, counts)
+            (row, one)
+            for row in range(len(rows.cells))
+            for one in self._row_examples(rows, row, counts)
         ]
         if not found:
             why = f"no answer begins within max_length={self.max_length} tokens. Raise max_length"
-            raise UserError(f"{rows.source}: {why if counts['lost'] else self._none}.")
+            raise UserError(f"{rows.source}: {why if counts['lost'] else self._why_no_texts}.")
         data = self._data(rows, [row for row, _ in found])
         said = line(rows.source, self._facts(data, counts), self._left_out(rows, counts))
         has_doubts = bool(counts["lost"] or _unopened(counts))
@@ -129,23 +131,23 @@ class Reader:
         return [*self.columns.names, *filter(None, (*self.beside, self.client, self.category))]
 
     @property
-    def _none(self) -> str:
+    def _why_no_texts(self) -> str:
         if self.columns.messages:
             return "no chat has an answer: a text with the role 'assistant', after another message"
         return "all texts are empty"
 
-    def _at(self, rows: Rows, row: int, counts: Counter[str]) -> Iterator[Tokens]:
+    def _row_examples(self, rows: TextRows, row: int, counts: Counter[str]) -> Iterator[Tokens]:
         """Yields the examples of a row, and counts what is cut or left out."""
         text = text_at(rows, row, self.columns.text) if self.columns.text else ""
         if text and self.columns.label:
-            one, is_cut = tokenisation.to_classify(self.tokenizer, text, self.max_length)
+            one, is_cut = tokenisation.tokenise_to_classify(self.tokenizer, text, self.max_length)
             counts["cut"] += is_cut
             yield one
             return
         if self.columns.text:
-            whole = [tokenisation.of_text(self.tokenizer, text)] if text else []
+            whole = [tokenisation.tokenise_text(self.tokenizer, text)] if text else []
         else:
-            whole = self._of_chat(rows, row, counts)
+            whole = self._chat_examples(rows, row, counts)
         counts["empty"] += not whole
         for one in whole:
             cut = Tokens(one.ids[: self.max_length].copy(), one.counts[: self.max_length].copy())
@@ -155,17 +157,17 @@ class Reader:
             else:
                 counts["lost"] += 1
 
-    def _of_chat(self, rows: Rows, row: int, counts: Counter[str]) -> list[Tokens]:
+    def _chat_examples(self, rows: TextRows, row: int, counts: Counter[str]) -> list[Tokens]:
         chat = chat_at(rows, row, self.columns, self.beside.system)
         tools = tools_at(rows, row, self.beside.tools)
         try:
-            found, openings = tokenisation.of_chat(self.tokenizer, chat, tools)
+            found, openings = tokenisation.tokenise_chat(self.tokenizer, chat, tools)
         except UserError as error:
             raise rows.refusal(row, str(error)) from error
         counts.update(_LACKS + opening for opening in openings)
         return found
 
-    def _data(self, rows: Rows, kept: list[int]) -> ClientData:
+    def _data(self, rows: TextRows, kept: list[int]) -> ClientData:
         def names_in(column: str) -> NDArray[np.str_]:
             return np.array([name_at(rows, row, column) for row in kept])
 
@@ -174,37 +176,40 @@ class Reader:
         if group := self.columns.label or self.category:
             names = names_in(group)
             declared = rows.classes.get(group)
-            of_model = in_order_of(self.of_model, declared or {*names.tolist()})
+            of_model = align_labels(self.of_model, declared or {*names.tolist()})
             known = self.classes or of_model or declared
-            y, classes = numbered(names, known, rows.source, target=group)
+            y, classes = encode_classes(names, known, rows.source, target=group)
         whose = names_in(self.client) if self.client else None
         return ClientData.by_name(np.array(kept), y, whose, rows.source, classes)
 
     def _facts(self, data: ClientData, counts: Counter[str]) -> Iterator[str]:
         columns = self.columns
         beside = "".join(f", with {name}" for name in self.beside if name)
-        yield f"{several(len(data.y), 'text')} from {columns}{beside}"
+        yield f"{format_count(len(data.y), 'text')} from {columns}{beside}"
         if columns.label:
-            yield numbers_of(data.classes)
+            yield format_classes(data.classes)
         elif columns.text:
             yield "loss on all tokens"
         else:
             how = "in the chat template" if self.tokenizer.chat_template else "after a line break"
             yield f"loss on the answers, {how}"
         for opening, count in _unopened(counts).items():
-            yield f"{several(count, 'answer')} without the {opening} with which the template asks"
+            yield (
+                f"{format_count(count, 'answer')} without the {opening} with which the template "
+                "asks"
+            )
         if self.client:
-            yield f"{several(len(data.clients), 'client')} by {self.client}"
+            yield f"{format_count(len(data.clients), 'client')} by {self.client}"
         if self.category:
-            yield f"{several(len(data.classes), 'category', 'categories')} by {self.category}"
+            yield f"{format_count(len(data.classes), 'category', 'categories')} by {self.category}"
         yield f"{counts['cut']:,} cut to max_length={self.max_length} tokens"
 
-    def _left_out(self, rows: Rows, counts: Counter[str]) -> Iterator[str]:
+    def _left_out(self, rows: TextRows, counts: Counter[str]) -> Iterator[str]:
         if counts["lost"]:
-            yield f"{several(counts['lost'], 'text')} whose answer begins after the cut"
+            yield f"{format_count(counts['lost'], 'text')} whose answer begins after the cut"
         if counts["empty"]:
             what = "a text" if self.columns.text else "a prompt or an answer"
-            yield f"{several(counts['empty'], 'row')} without {what}"
+            yield f"{format_count(counts['empty'], 'row')} without {what}"
         yield from (str(name) for name in rows.columns if name not in self._used)
 
 

@@ -15,10 +15,10 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from fluffle.base.syntax import parsing
+from fluffle.base.syntax import safe_parsing
 from fluffle.plugins.code_files import comments_on
 from fluffle.worker.language.pretrained_model import Base
-from fluffle.worker.tasks.torch.description import described, is_module
+from fluffle.worker.tasks.torch.description import describe_model, is_module
 
 ARGUMENTS = "# language_task: "
 #: What differs between the machines and releases that load one model.
@@ -41,7 +41,7 @@ def text_of(base: Base, folder: Path, tokenizer: Any, reading: dict[str, Any]) -
     words = [tokenizer.get_vocab(), tokenizer.chat_template, tokenizer.special_tokens_map]
     facts = {name: _as_json(value) for name, value in settings.items()}
     facts |= {"tokenizer": _hash_of(words), **_facts_of(base.model)}
-    compared = described(base.model, None, None, facts) + comments_on(_code_of(base.model), [])
+    compared = describe_model(base.model, None, None, facts) + comments_on(_code_of(base.model), [])
     return f"{ARGUMENTS}{_as_json(places | settings)}\n{compared}"
 
 
@@ -84,7 +84,7 @@ def _code_of(model: Any) -> list[str]:
         with suppress(ValueError):  # the variable has no value yet
             given.append(cell.cell_contents)
     texts = [f"numbers: {[one for one in given if isinstance(one, int | float)]}"]
-    with suppress(OSError), parsing():
+    with suppress(OSError), safe_parsing():
         texts.append(inspect.getsource(model))
     return texts
 

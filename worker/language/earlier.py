@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from datetime import datetime
 
-from fluffle.worker.data.stored_readings import inputs_before, time_started
+from fluffle.worker.data.stored_readings import stored_inputs, time_started
 
 #: What a run's description calls a language task's inputs, now and in release 0.4.0.
 INPUTS = "tokens"
@@ -17,7 +17,7 @@ EARLIER_INPUTS = "text"
 
 def is_earlier_run() -> bool:
     """Returns whether release 0.4.0 has begun the present run."""
-    return bool(inputs_before() == EARLIER_INPUTS)
+    return bool(stored_inputs() == EARLIER_INPUTS)
 
 
 def earlier_date() -> datetime | None:

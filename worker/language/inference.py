@@ -22,7 +22,7 @@ from fluffle.worker.language.text_files import SUFFIXES, rows_of
 _BATCH = 16
 
 
-def generated(
+def generate_text(
     model: Any, material: Material, prompt: Any, as_question: bool | None, **options: Any
 ) -> Any:
     """As ``Run.generate``."""
@@ -32,16 +32,16 @@ def generated(
         one and (isinstance(one, str) or is_chat(one)) for one in prompts
     ):
         raise UserError("generate takes a text, a list of messages, or a list of these")
-    if any(isinstance(one, str) for one in prompts) and _asks(material, as_question):
+    if any(isinstance(one, str) for one in prompts) and _is_question(material, as_question):
         prompts = [_question(one) if isinstance(one, str) else one for one in prompts]
     if options.get("return_dict_in_generate"):
         raise UserError("generate returns texts. For return_dict_in_generate, use run.model.")
-    model = _placed(model)
+    model = _to_device(model)
     answers = [_answer(model, material.tokenizer, one, options) for one in prompts]
     return answers[0] if is_one else answers
 
 
-def _asks(material: Material, as_question: bool | None) -> bool:
+def _is_question(material: Material, as_question: bool | None) -> bool:
     if as_question is not None:
         return as_question
     try:
@@ -86,14 +86,17 @@ def _answer(model: Any, tokenizer: Any, prompt: Chat | str, options: dict[str, A
     return texts if len(texts) > 1 else texts[0]
 
 
-def classified(model: Any, material: Material, given: Any) -> NDArray[np.float32]:
+def classify_texts(model: Any, material: Material, given: Any) -> NDArray[np.float32]:
     """Returns a classifier's logits, for a list of texts or for data."""
     import torch
 
     tokenizer = material.tokenizer
     length = material.max_length
-    texts = [tokenisation.to_classify(tokenizer, one, length)[0] for one in _texts(material, given)]
-    model = _placed(model)
+    texts = [
+        tokenisation.tokenise_to_classify(tokenizer, one, length)[0]
+        for one in _texts(material, given)
+    ]
+    model = _to_device(model)
     logits = []
     with torch.no_grad():
         for start in range(0, len(texts), _BATCH):
@@ -116,7 +119,7 @@ def _texts(material: Material, given: Any) -> list[str]:
     return [text_at(rows, row, column) for row in range(len(rows.cells))]
 
 
-def _placed(model: Any) -> Any:
+def _to_device(model: Any) -> Any:
     import torch
 
     return model.to("cuda") if torch.cuda.is_available() else model

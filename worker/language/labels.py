@@ -10,7 +10,7 @@ from fluffle.schemas import UserError
 from fluffle.worker.data.declared_classes import labels_in
 
 
-def in_order_of(own: Sequence[str], labels: Collection[str]) -> list[str] | None:
+def align_labels(own: Sequence[str], labels: Collection[str]) -> list[str] | None:
     """Returns the model's own labels, spelled as in the data. None if the data have others."""
     spelled = {label.casefold(): label for label in labels}
     if len(spelled) < max(len(labels), 2) or not spelled.keys() <= {*map(str.casefold, own)}:
@@ -29,7 +29,7 @@ def check_head(config: Any, classes: Sequence[str], are_declared: bool, name: st
     if folded == theirs:
         return
     has = f"{name} has outputs for {printable(repr(own), 300)}"
-    if ordered := in_order_of(own, classes):
+    if ordered := align_labels(own, classes):
         raise UserError(f"{has}, in this order. Write classes={printable(repr(ordered), 300)}.")
     is_trained = any("ForSequenceClassification" in one for one in config.architectures or ())
     are_numbers = theirs == [str(number) for number in range(len(classes))]

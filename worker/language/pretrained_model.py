@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from fluffle.base.errors import describe
-from fluffle.base.global_random import seeded
+from fluffle.base.global_random import temporary_seed
 from fluffle.base.memory import release_memory
 from fluffle.schemas import UserError
 from fluffle.worker.data.declared_classes import labels_in
@@ -56,12 +56,15 @@ class Base:
         if self.lora is not None or not self.is_function:
             return self.lora is not None or hasattr(self.model, "peft_config")
         if not self._adapters:
-            with seeded(0), suppress(Exception):  # the run's checks report it, with its place
-                self._of_function()
+            with (
+                temporary_seed(0),
+                suppress(Exception),
+            ):  # the run's checks report it, with its place
+                self._call_factory()
             release_memory()
         return any(self._adapters)
 
-    def _of_function(self) -> Any:
+    def _call_factory(self) -> Any:
         model = self.model()
         self._adapters.add(hasattr(model, "peft_config"))
         return model
@@ -97,7 +100,7 @@ class Base:
         classes: those of a classifier. are_declared: whether the user has listed them.
         logs: whether to log the model's size and hash.
         """
-        model, new = self._fresh(folder, classes)
+        model, new = self._new_model(folder, classes)
         _check_fits(model, tokenizer, classes, self.name)
         if classes and not new:
             check_head(self._config(folder) or model.config, classes, are_declared, self.name)
@@ -116,7 +119,7 @@ class Base:
                 f"the task pins: sha256={found!r}, not {self.sha256!r}"
             )
         if self.lora is not None:
-            model = _adapted(model, self.lora, bool(classes), new)
+            model = _add_adapter(model, self.lora, bool(classes), new)
         trained = [one for one in model.parameters() if one.requires_grad]
         if hasattr(self.model, "state_dict"):  # training must not change the user's object
             for parameter in trained:
@@ -130,7 +133,7 @@ class Base:
         """Returns the base's hash; None for an unpinned object, which may have random parts."""
         if self.sha256 or not isinstance(self.model, str):
             return self.sha256
-        model, new = self._loaded(folder, classes)
+        model, new = self._load_pretrained(folder, classes)
         return _sha256_of(model, tokenizer, new, as_loaded=is_earlier_run())
 
     def _config(self, folder: Path) -> Any:
@@ -142,17 +145,17 @@ class Base:
         with _loading(self.model, folder) as place:
             return AutoConfig.from_pretrained(place, trust_remote_code=False)
 
-    def _fresh(self, folder: Path, classes: Sequence[str]) -> tuple[Any, list[str]]:
-        """As ``_loaded``, also for a user's object or function."""
+    def _new_model(self, folder: Path, classes: Sequence[str]) -> tuple[Any, list[str]]:
+        """As ``_load_pretrained``, also for a user's object or function."""
         if isinstance(self.model, str):
-            return self._loaded(folder, classes)
+            return self._load_pretrained(folder, classes)
         if not hasattr(self.model, "state_dict"):
-            return self._of_function(), []
+            return self._call_factory(), []
         # Initialisations such as OLoRA write into the base.
         writes = getattr(self.lora, "init_lora_weights", True) not in (True, False, "gaussian")
         return copy.deepcopy(self.model) if writes else _sharing_copy(self.model), []
 
-    def _loaded(self, folder: Path, classes: Sequence[str]) -> tuple[Any, list[str]]:
+    def _load_pretrained(self, folder: Path, classes: Sequence[str]) -> tuple[Any, list[str]]:
         """Returns the model, and the names of its weights that are not pretrained."""
         import torch
         from transformers import AutoModelForCausalLM, AutoModelForSequenceClassification
@@ -162,7 +165,7 @@ class Base:
         if classes:
             _name_outputs(config, classes)
         else:
-            _check_continues(config, self.name)
+            _check_causal(config, self.name)
         with _loading(self.model, folder) as place:
             model, report = kind.from_pretrained(
                 place,
@@ -248,7 +251,7 @@ def _without_reports() -> Iterator[None]:
         hooks(hook)
 
 
-def _check_continues(config: Any, name: str) -> None:
+def _check_causal(config: Any, name: str) -> None:
     """An encoder sees the token that it should predict."""
     from transformers import MODEL_FOR_MASKED_LM_MAPPING
 
@@ -272,7 +275,7 @@ def _check_fits(model: Any, tokenizer: Any, classes: Sequence[str], name: str) -
             "number instead, use fl.torch_task with step=lambda model, batch: model(**batch)."
         )
     if not classes:
-        _check_continues(model.config, name)
+        _check_causal(model.config, name)
     if not (classes or model.can_generate()):
         raise UserError("the texts have no label, so load the model with AutoModelForCausalLM")
     embeddings = getattr(model.get_input_embeddings(), "num_embeddings", len(tokenizer))
@@ -313,7 +316,7 @@ def _sha256_of(model: Any, tokenizer: Any, new: list[str], as_loaded: bool = Fal
     return digest.hexdigest()
 
 
-def _adapted(model: Any, lora: Any, classifies: bool, new: list[str]) -> Any:
+def _add_adapter(model: Any, lora: Any, classifies: bool, new: list[str]) -> Any:
     """Returns the model with an adapter, which includes the layers of the new weights."""
     from peft import LoraConfig, get_peft_model
 

@@ -17,13 +17,13 @@ from weakref import WeakKeyDictionary
 
 from numpy.typing import NDArray
 
-from fluffle.base.command_lines import to_install
+from fluffle.base.command_lines import install_command
 from fluffle.base.user_frames import OWN_MODULE
 from fluffle.plugins.code_files import GIVEN
-from fluffle.plugins.normalised_code import plain
+from fluffle.plugins.normalised_code import normalise_code
 from fluffle.schemas import UserError
 from fluffle.schemas.metadata.provenance import DataDescription
-from fluffle.worker.data.description import Description, described
+from fluffle.worker.data.description import Description, with_description
 from fluffle.worker.data.partitions import BY_LABEL
 from fluffle.worker.data.reader_log import JOURNAL
 from fluffle.worker.language.columns import Columns, columns_in
@@ -40,7 +40,7 @@ from fluffle.worker.language.loss import (
 )
 from fluffle.worker.language.pretrained_model import Base, padding_of, save_pretrained
 from fluffle.worker.language.text_files import rows_of
-from fluffle.worker.tasks.torch.data import Part
+from fluffle.worker.tasks.torch.data import TorchExamples
 from fluffle.worker.tasks.torch.task import Loading, TorchTask
 
 #: The tasks of a script that still exist, the newest last, each with its description.
@@ -72,12 +72,12 @@ class Material:
         """place: the folder in which relative paths begin, or the file with the data."""
         self.request = request
         self.folder = place.parent if place.is_file() else place
-        self.data = place if place.is_file() else self._at(request.data)
+        self.data = place if place.is_file() else self._resolve_path(request.data)
         self._of_sites = of_sites
         if request.columns.names:
             _check_labels(request, request.columns, of_sites)
 
-    def _at(self, data: Any) -> Any:
+    def _resolve_path(self, data: Any) -> Any:
         return self.folder / data if isinstance(data, str) else data
 
     @cached_property
@@ -132,7 +132,7 @@ class Material:
         if isinstance(request.test, float):
             train, test = train.split(request.test)
         else:
-            rows = rows_of(self._at(request.test))
+            rows = rows_of(self._resolve_path(request.test))
             # Test examples need no client, and no category.
             client = request.client if request.client in rows.columns else None
             reader = replace(reader, client=client, category=None, classes=train.data.classes)
@@ -234,8 +234,8 @@ class LanguageTask(TorchTask, label=GROUP, batch_weight=counted_labels):
             )
             if data.owners is not None:  # in another process, the array has lost its names
                 JOURNAL.origins.add(Description(clients=data.clients), owners=data.owners)
-            self._parts[part] = Part(
-                described(data.x, y, about), texts, data.owners, data.clients, texts
+            self._parts[part] = TorchExamples(
+                with_description(data.x, y, about), texts, data.owners, data.clients, texts
             )
         return super()._returned(part)
 
@@ -312,7 +312,7 @@ def language_task(
     own: dict[str, Any] = {"__module__": module, "request": request}
     if module.startswith(OWN_MODULE):
         return _task_with(own)
-    own |= _of_script(Material(request, Path.cwd()))
+    own |= _script_task(Material(request, Path.cwd()))
     _newest = _task_with(own)
     _made[_newest] = own[GIVEN]
     return _newest
@@ -329,8 +329,10 @@ def task_of_copy(
     if accept_changes and _newest is not None:
         return _newest
     text = copy_of_run.read_text(encoding="utf-8")
-    code = plain(text.encode())
-    alike = [task for task, its in reversed([*_made.items()]) if plain(its.encode()) == code]
+    code = normalise_code(text.encode())
+    alike = [
+        task for task, its in reversed([*_made.items()]) if normalise_code(its.encode()) == code
+    ]
     if own is not None and own in alike:
         return own
     for task in alike:  # baselines need the texts
@@ -338,7 +340,7 @@ def task_of_copy(
             return task
     stored = arguments_in(text)
     if stored["model"] and stored["tokenizer"]:
-        return _as_stored(stored, text)
+        return _stored_task(stored, text)
     if alike:
         return alike[0]
     what = "its tokenizer as an object" if stored["model"] else "its model as an object or function"
@@ -359,7 +361,7 @@ def _has_data(material: Material, data: DataDescription) -> bool:
     return all(material.fingerprint(part.rstrip("()")) == one.fingerprint for part, one in parts)
 
 
-def _as_stored(stored: dict[str, Any], text: str) -> type[TorchTask]:
+def _stored_task(stored: dict[str, Any], text: str) -> type[TorchTask]:
     _check_installed()
     lora = stored["lora"]
     if isinstance(lora, dict):
@@ -377,7 +379,7 @@ def _task_with(own: dict[str, Any]) -> type[TorchTask]:
     return type(LanguageTask.__name__, (LanguageTask,), own)
 
 
-def _of_script(material: Material) -> dict[str, Any]:
+def _script_task(material: Material) -> dict[str, Any]:
     """A script's data are read at once, because they decide the run's clients and defaults."""
     base = material.request.base
     reading = {
@@ -419,7 +421,7 @@ def _plain(given: Any) -> Any:
 def _check_installed() -> None:
     for package in ("torch", "transformers", "peft"):
         if importlib.util.find_spec(package) is None:
-            raise UserError(f"language_task needs {package}: {to_install('language')}")
+            raise UserError(f"language_task needs {package}: {install_command('language')}")
 
 
 def _check(request: Request) -> None:

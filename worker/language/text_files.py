@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from fluffle.base.errors import describe, needs
+from fluffle.base.errors import describe, requires_extra
 from fluffle.schemas import UserError
 from fluffle.worker.files.table_formats.csv_records import records_in
 from fluffle.worker.files.table_formats.sheet import DELIMITERS, without_sep_line
@@ -23,7 +23,7 @@ Placed = tuple[str, Any]
 
 
 @dataclass(frozen=True)
-class Rows:
+class TextRows:
     """Rows, each with its cells by column."""
 
     #: The name of the data in messages.
@@ -43,15 +43,15 @@ class Rows:
         return UserError(f"{self.source}, {self.places[row]}: {why}")
 
 
-def rows_of(data: Any) -> Rows:
+def rows_of(data: Any) -> TextRows:
     """Returns the rows of a file, a data set, a data frame or a list."""
     if isinstance(data, Path):
-        return _rows(data.name, _of_file(data))
+        return _rows(data.name, _read_file(data))
     if isinstance(data, list):
         return _rows("the data", _numbered(data))
     if hasattr(data, "iloc"):
         filled = data.astype(object).where(data.notna(), None)
-        return _rows("the data frame", _of_columns(filled.to_dict("records")))
+        return _rows("the data frame", _rows_from_arrow(filled.to_dict("records")))
     if isinstance(data, Mapping) and "train" in data:
         raise UserError(
             f"the data have the parts {', '.join(data)}. Pass data['train'], and a part for "
@@ -65,7 +65,7 @@ def rows_of(data: Any) -> Rows:
     stored = data.to_list()
     # A transform acts only when the data set is indexed. Other formats change no value.
     given = [data[row] for row in range(len(data))] if data.format["type"] == "custom" else stored
-    rows = _rows("the data set", _of_columns(given))
+    rows = _rows("the data set", _rows_from_arrow(given))
     for name, kind in data.features.items():
         pairs = zip(stored, rows.cells, strict=True)
         if hasattr(kind, "names") and all(old[name] == new.get(name) for old, new in pairs):
@@ -73,8 +73,8 @@ def rows_of(data: Any) -> Rows:
     return rows
 
 
-def _rows(source: str, placed: Iterator[Placed]) -> Rows:
-    rows = Rows(source, [], [])
+def _rows(source: str, placed: Iterator[Placed]) -> TextRows:
+    rows = TextRows(source, [], [])
     for place, cells in placed:
         if not isinstance(cells, Mapping):
             raise UserError(
@@ -92,7 +92,7 @@ def _numbered(rows: list[Any]) -> Iterator[Placed]:
     return ((f"row {number}", row) for number, row in enumerate(rows, 1))
 
 
-def _of_columns(rows: list[dict[str, Any]]) -> Iterator[Placed]:
+def _rows_from_arrow(rows: list[dict[str, Any]]) -> Iterator[Placed]:
     return _numbered([{name: _plain(cell) for name, cell in row.items()} for row in rows])
 
 
@@ -105,7 +105,7 @@ def _plain(cell: Any) -> Any:
     return [*map(_plain, cell)] if isinstance(cell, list) else cell
 
 
-def _of_file(file: Path) -> Iterator[Placed]:
+def _read_file(file: Path) -> Iterator[Placed]:
     suffix = file.suffix.lower()
     if suffix not in SUFFIXES:
         raise UserError(
@@ -119,9 +119,9 @@ def _of_file(file: Path) -> Iterator[Placed]:
     except OSError as error:
         raise UserError(f"{file} cannot be read: {error.strerror}") from None
     if suffix == ".parquet":
-        return _of_parquet(file, content)
+        return _read_parquet(file, content)
     text = _decoded(file, content)
-    return _of_csv(file, text) if suffix in (".csv", ".tsv") else _of_json(file, text)
+    return _read_csv(file, text) if suffix in (".csv", ".tsv") else _read_json(file, text)
 
 
 def _decoded(file: Path, content: bytes) -> str:
@@ -133,28 +133,28 @@ def _decoded(file: Path, content: bytes) -> str:
         raise UserError(f"{file.name}, line {line} is not UTF-8. Save the file as UTF-8.") from None
 
 
-def _of_parquet(file: Path, content: bytes) -> Iterator[Placed]:
-    with needs("language", "Parquet files need the package {}"):
+def _read_parquet(file: Path, content: bytes) -> Iterator[Placed]:
+    with requires_extra("language", "Parquet files need the package {}"):
         import pyarrow as pa
         from pyarrow import parquet
     try:
-        return _of_columns(parquet.read_table(pa.BufferReader(content)).to_pylist())
+        return _rows_from_arrow(parquet.read_table(pa.BufferReader(content)).to_pylist())
     except (OSError, pa.ArrowException) as error:
         raise UserError(f"{file} cannot be read: {describe(error, 200)}") from None
 
 
-def _of_json(file: Path, text: str) -> Iterator[Placed]:
+def _read_json(file: Path, text: str) -> Iterator[Placed]:
     """Both suffixes are in use for both forms: one list of all rows, and one row in each line."""
     if text.lstrip().startswith("["):
-        yield from _numbered(_parsed(file, text, 1))
+        yield from _numbered(_parse_json(file, text, 1))
         return
     # ``splitlines`` would also split at characters that JSON allows in a text.
     for number, line in enumerate(io.StringIO(text, newline=None), 1):
         if line.strip():
-            yield f"line {number}", _parsed(file, line.rstrip(), number)
+            yield f"line {number}", _parse_json(file, line.rstrip(), number)
 
 
-def _parsed(file: Path, text: str, first_line: int) -> Any:
+def _parse_json(file: Path, text: str, first_line: int) -> Any:
     try:
         return json.loads(text)
     except json.JSONDecodeError as error:
@@ -164,7 +164,7 @@ def _parsed(file: Path, text: str, first_line: int) -> Any:
         ) from None
 
 
-def _of_csv(file: Path, text: str) -> Iterator[Placed]:
+def _read_csv(file: Path, text: str) -> Iterator[Placed]:
     """Unlike ``read_csv``, allows one column, and takes no line for a comment or a note."""
     content, named = without_sep_line(text.encode())
     lines = io.StringIO(content.decode(), newline=None)

@@ -40,13 +40,13 @@ class _Answered(NamedTuple):
     lacks: str = ""
 
 
-def of_text(tokenizer: Any, text: str) -> Tokens:
+def tokenise_text(tokenizer: Any, text: str) -> Tokens:
     """Returns a text and the end token. The model learns all tokens after the first."""
-    ids = np.array([*_open_ended(tokenizer, text), _end_of(tokenizer)], np.int32)
+    ids = np.array([*_ids_without_end(tokenizer, text), _end_of(tokenizer)], np.int32)
     return Tokens(ids, np.arange(len(ids)) > 0)
 
 
-def to_classify(tokenizer: Any, text: str, max_length: int) -> tuple[Tokens, bool]:
+def tokenise_to_classify(tokenizer: Any, text: str, max_length: int) -> tuple[Tokens, bool]:
     """Returns a text with the tokenizer's special tokens, and whether it was cut."""
     ids = tokenizer(text, verbose=False)["input_ids"]
     is_cut = len(ids) > max_length
@@ -55,7 +55,7 @@ def to_classify(tokenizer: Any, text: str, max_length: int) -> tuple[Tokens, boo
     return Tokens(np.array(ids, np.int32), np.ones(len(ids), bool)), is_cut
 
 
-def of_chat(tokenizer: Any, chat: Chat, tools: Any = None) -> tuple[list[Tokens], list[str]]:
+def tokenise_chat(tokenizer: Any, chat: Chat, tools: Any = None) -> tuple[list[Tokens], list[str]]:
     """Returns a chat in which the assistant's answers count, each with its end token. Also returns
     the opening, such as "<think>", of each answer that lacks the one with which the template asks.
 
@@ -73,25 +73,28 @@ def of_chat(tokenizer: Any, chat: Chat, tools: Any = None) -> tuple[list[Tokens]
         return [Tokens(ids, np.arange(len(ids)) >= len(asked))], []
     for before, place in zip([-1, *places], places, strict=False):
         _check_written(tokenizer, chat[: place + 1], tools, before + 1)
-    answers = [_answered(tokenizer, chat[: place + 1], tools) for place in places]
+    answers = [_locate_answer(tokenizer, chat[: place + 1], tools) for place in places]
     whole = answers[-1].text
     spans = [(one.start, len(one.text)) for one in answers]
     if all(whole.startswith(one.text) for one in answers):
-        found = [_marked(tokenizer, whole, spans)]
+        found = [_tokenise_spans(tokenizer, whole, spans)]
     else:
-        found = [_marked(tokenizer, one.text, [at]) for one, at in zip(answers, spans, strict=True)]
+        found = [
+            _tokenise_spans(tokenizer, one.text, [at])
+            for one, at in zip(answers, spans, strict=True)
+        ]
     return found, [one.lacks for one in answers if one.lacks]
 
 
-def _answered(tokenizer: Any, chat: Chat, tools: Any) -> _Answered:
+def _locate_answer(tokenizer: Any, chat: Chat, tools: Any) -> _Answered:
     """Few templates mark the answers. So an answer is what its message adds to the text with which
     the model would be asked.
     """
-    question = _rendered(tokenizer, chat[:-1], tools, asks=True)
-    text = _rendered(tokenizer, chat, tools).rstrip()
+    question = _render_chat(tokenizer, chat[:-1], tools, asks=True)
+    text = _render_chat(tokenizer, chat, tools).rstrip()
     found = _Answered(text, len(question))
     if not text.startswith(question):
-        found = _opened(tokenizer, chat, tools, question, text)
+        found = _locate_opened_answer(tokenizer, chat, tools, question, text)
     last = chat[-1]
     inside, closes, _ = last["content"].rpartition("</think>")
     thoughts = [last.get(key) for key in ("reasoning_content", "reasoning", "thinking")]
@@ -106,7 +109,7 @@ def _answered(tokenizer: Any, chat: Chat, tools: Any) -> _Answered:
 def _around_answer(tokenizer: Any, chat: Chat, tools: Any, *later: Any) -> tuple[str, str]:
     """Returns what the template writes before and after a plain answer in the last one's place."""
     marked = [*chat[:-1], {"role": "assistant", "content": _MARK}, *later]
-    head, _, tail = _rendered(tokenizer, marked, tools).rstrip().rpartition(_MARK)
+    head, _, tail = _render_chat(tokenizer, marked, tools).rstrip().rpartition(_MARK)
     return head, tail
 
 
@@ -122,11 +125,13 @@ def _missing_end(tokenizer: Any, chat: Chat, tools: Any) -> str:
     return str(max(markers, key=len) if markers else tokenizer.decode(_end_of(tokenizer)))
 
 
-def _opened(tokenizer: Any, chat: Chat, tools: Any, question: str, text: str) -> _Answered:
+def _locate_opened_answer(
+    tokenizer: Any, chat: Chat, tools: Any, question: str, text: str
+) -> _Answered:
     """Some templates open the answer when they ask, as with "<think>"."""
     head, tail = _around_answer(tokenizer, chat, tools)
     if not (head and question.startswith(head) and text.startswith(head)):
-        direct = _rendered(tokenizer, chat[:-1], tools, asks=True, enable_thinking=False)
+        direct = _render_chat(tokenizer, chat[:-1], tools, asks=True, enable_thinking=False)
         if text.startswith(direct):
             return _Answered(text, len(direct), "reasoning")
         raise UserError(
@@ -159,9 +164,9 @@ def _check_written(tokenizer: Any, chat: Chat, tools: Any, first: int) -> None:
             message["content"] += mark(f"the content of the role {role!r}{beside}")
         for call in message.get("tool_calls", ()):
             call["function"]["name"] += mark("tool_calls")
-    text = _rendered(tokenizer, [*chat[:first], *marked], tools)
+    text = _render_chat(tokenizer, [*chat[:first], *marked], tools)
     skipped = [part for one, part in parts.items() if one not in text]
-    if tools and text == _rendered(tokenizer, [*chat[:first], *marked], None):
+    if tools and text == _render_chat(tokenizer, [*chat[:first], *marked], None):
         skipped.append("the column of tools")
     if skipped:
         raise UserError(
@@ -173,10 +178,10 @@ def _check_written(tokenizer: Any, chat: Chat, tools: Any, first: int) -> None:
 def prompt_ids(tokenizer: Any, prompt: Chat | str, **variables: Any) -> list[int]:
     """Returns the tokens after which the model answers a chat, or continues a text."""
     if isinstance(prompt, str):
-        return _open_ended(tokenizer, prompt)
+        return _ids_without_end(tokenizer, prompt)
     if not tokenizer.chat_template:
-        return _open_ended(tokenizer, "".join(f"{one['content']}\n" for one in prompt))
-    text = _rendered(tokenizer, prompt, None, asks=True, **variables)
+        return _ids_without_end(tokenizer, "".join(f"{one['content']}\n" for one in prompt))
+    text = _render_chat(tokenizer, prompt, None, asks=True, **variables)
     return [*tokenizer(text, add_special_tokens=False, verbose=False)["input_ids"]]
 
 
@@ -185,7 +190,7 @@ def end_tokens(tokenizer: Any) -> set[int]:
     ends = {_end_of(tokenizer)}
     if tokenizer.chat_template:
         chat = [{"role": "user", "content": "a"}, {"role": "assistant", "content": "b"}]
-        last = int(of_chat(tokenizer, chat)[0][0].ids[-1])
+        last = int(tokenise_chat(tokenizer, chat)[0][0].ids[-1])
         ends |= {last} & tokenizer.added_tokens_decoder.keys()
     return ends
 
@@ -196,13 +201,15 @@ def _end_of(tokenizer: Any) -> int:
     return int(tokenizer.eos_token_id)
 
 
-def _open_ended(tokenizer: Any, text: str) -> list[int]:
+def _ids_without_end(tokenizer: Any, text: str) -> list[int]:
     """Some tokenizers add a token at the beginning, and some also add the end token."""
     ids: list[int] = tokenizer(text, verbose=False)["input_ids"]
     return ids[:-1] if ids[-1:] == [tokenizer.eos_token_id] else ids
 
 
-def _rendered(tokenizer: Any, chat: Chat, tools: Any, asks: bool = False, **variables: Any) -> str:
+def _render_chat(
+    tokenizer: Any, chat: Chat, tools: Any, asks: bool = False, **variables: Any
+) -> str:
     today = earlier_date() or _TODAY
     try:
         text = tokenizer.apply_chat_template(
@@ -231,7 +238,7 @@ def _with_fixed_date(template: str, today: datetime) -> str:
     return macro + template if "strftime_now" in template else template
 
 
-def _marked(tokenizer: Any, text: str, spans: list[tuple[int, int]]) -> Tokens:
+def _tokenise_spans(tokenizer: Any, text: str, spans: list[tuple[int, int]]) -> Tokens:
     """Returns the text's tokens. Those count that overlap a span of characters."""
     if not tokenizer.is_fast:
         raise UserError("chats need a fast tokenizer, which knows where each token is in the text")

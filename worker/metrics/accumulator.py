@@ -11,7 +11,7 @@ import numpy as np
 
 from fluffle.base.errors import describe
 from fluffle.schemas import UserError
-from fluffle.worker.metrics.binary_scores import Scores
+from fluffle.worker.metrics.binary_scores import ScoreCollector
 from fluffle.worker.metrics.built_in import NamedMetrics
 from fluffle.worker.metrics.kinds import OverAll, is_stateful, takes_targets_first
 from fluffle.worker.metrics.predictions import Predictions
@@ -46,7 +46,7 @@ class _Update(NamedTuple):
         self.metric.update(*((y, outputs) if self.targets_first else (outputs, y)))
 
 
-class Tally:
+class MetricAccumulator:
     """The metrics over all examples of one evaluation. The task's objects are never changed."""
 
     def __init__(
@@ -57,7 +57,7 @@ class Tally:
         self._framework = framework
         self._names = {name: one for name, one in metrics.items() if isinstance(one, str)}
         self._named = NamedMetrics(set(self._names.values()), positive)
-        self._scores = [one for one in metrics.values() if isinstance(one, Scores)]
+        self._scores = [one for one in metrics.values() if isinstance(one, ScoreCollector)]
         self._keeps = any(isinstance(one, OverAll) for one in metrics.values())
         self._kept: list[tuple[Nested, Nested]] = []
         self._sizes: list[int] = []
@@ -65,7 +65,7 @@ class Tally:
         self._objects: dict[str, _Update] = {}
         for name, metric in metrics.items():
             if is_stateful(metric):
-                with naming(name):
+                with wrap_metric_errors(name):
                     new = framework.placed(copy.deepcopy(metric))
                     if hasattr(new, "reset"):
                         new.reset()
@@ -109,7 +109,7 @@ class Tally:
                     f"the metric {name} does not fit this task: {error}. {_REMEDY}"
                 ) from None
         for name, update in self._objects.items():
-            with naming(name):
+            with wrap_metric_errors(name):
                 if updating is None:
                     update(outputs, y)
                 else:
@@ -119,14 +119,14 @@ class Tally:
         """Returns the metrics by name; nothing without a batch."""
         found: dict[str, float] = {}
         for name, metric in self._metrics.items() if self._sizes else ():
-            with naming(name):
+            with wrap_metric_errors(name):
                 found |= numbers_in(name, self._value(name, metric))
         return found
 
     def _value(self, name: str, metric: Any) -> Any:
         if isinstance(metric, str):
             return self._named.value(metric)
-        if isinstance(metric, Scores):
+        if isinstance(metric, ScoreCollector):
             return {}
         if name in self._objects:
             return self._objects[name].metric.compute()
@@ -173,7 +173,7 @@ class Tally:
 
 
 @contextmanager
-def naming(metric: str) -> Iterator[None]:
+def wrap_metric_errors(metric: str) -> Iterator[None]:
     """Inside this context, an error becomes a UserError that names this metric."""
     try:
         yield

@@ -11,8 +11,8 @@ from fluffle.worker.metrics.predictions import Array, Predictions
 _LEAST = 1e-12
 
 
-class Scores:
-    """A ``Tally`` takes this object like a metric, and gives it each batch."""
+class ScoreCollector:
+    """A ``MetricAccumulator`` takes this object like a metric, and gives it each batch."""
 
     def __init__(self) -> None:
         self._batches: list[tuple[Array, Array]] = []

@@ -46,9 +46,9 @@ class NamedMetrics:
         self._has_nan = self._has_nan or bool(np.isnan(batch.scores).any())
         with np.errstate(all="ignore"):  # the outputs of a diverged model are infinite
             if "perplexity" in self._names:
-                self._surprise += _surprise_of(batch)
+                self._surprise += _cross_entropy_sum(batch)
             if "auc" in self._names:
-                self._ranked.append(_to_rank(batch))
+                self._ranked.append(_auc_inputs(batch))
 
     def value(self, name: str) -> float:
         """Returns a metric over all rows; NaN if it is not defined for them."""
@@ -105,7 +105,7 @@ def _counts_of(batch: Predictions) -> Array:
     return np.array([np.bincount(one, minlength=scores.shape[1]) for one in classes])
 
 
-def _surprise_of(batch: Predictions) -> float:
+def _cross_entropy_sum(batch: Predictions) -> float:
     """Returns the sum of the rows' cross-entropies."""
     scores, truth, are_logits = batch
     if batch.are_classes:
@@ -121,7 +121,7 @@ def _surprise_of(batch: Predictions) -> float:
     return float(each.mean(axis=1).sum(dtype=np.float64))
 
 
-def _to_rank(batch: Predictions) -> tuple[Array, Array]:
+def _auc_inputs(batch: Predictions) -> tuple[Array, Array]:
     """Returns scores and truth values, with a column for each AUC."""
     scores, truth, are_logits = batch
     if not batch.are_classes:

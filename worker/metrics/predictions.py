@@ -29,7 +29,7 @@ class Predictions(NamedTuple):
         return self.truth.ndim == 1
 
 
-def of_classes(
+def class_predictions(
     outputs: Array, y: Array, are_logits: bool | None, axis: int = -1, ignored: int | None = None
 ) -> Predictions:
     """Returns the predictions of a model with an output for each class.
@@ -56,7 +56,7 @@ def of_classes(
     return Predictions(scores[counts], truth.astype(np.int64), are_logits)
 
 
-def of_labels(outputs: Array, y: Array, are_logits: bool | None) -> Predictions:
+def label_predictions(outputs: Array, y: Array, are_logits: bool | None) -> Predictions:
     """Returns the predictions of a model with an output for each yes-or-no label. The values of a
     picture or a sequence are rows of one label.
     """

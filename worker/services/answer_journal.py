@@ -25,7 +25,7 @@ from fluffle.schemas import UserError
 _START = b'{"at": '
 
 
-class Journal:
+class AnswerJournal:
     """Keeps a file that lists the messages that a worker has sent. Without a path, the object
     records nothing. Thread-safe: all slots share one journal.
     """

@@ -52,7 +52,7 @@ from fluffle.base.durable_files import sync
 from fluffle.base.hard_links import link_or_copy
 from fluffle.base.sizes import MIB
 from fluffle.schemas import DecodeError, Tensors, UserError
-from fluffle.schemas.codec import packed, unpack
+from fluffle.schemas.codec import iter_pack, unpack
 from fluffle.schemas.weights.client_states import STATES as STATES
 from fluffle.schemas.weights.client_states import SUFFIX, TOKEN_FILE
 
@@ -119,7 +119,7 @@ class ClientStates:
         """
         with self._lock:
             self.put(run_id, client, name, state, after)
-            for old in _needless(self.names(run_id, client), after):
+            for old in _obsolete_states(self.names(run_id, client), after):
                 self.drop(run_id, client, old)
 
     def put(self, run_id: str, client: str, name: str, state: Tensors, after: str) -> None:
@@ -229,7 +229,7 @@ class ClientStates:
 
     def _write(self, key: _Key, stem: str, state: Tensors) -> None:
         with self._new_file(key, stem) as temporary, temporary.open("wb") as file:
-            file.writelines(packed({}, state))
+            file.writelines(iter_pack({}, state))
             if not self._limit:
                 file.flush()
                 sync(file.fileno())
@@ -276,7 +276,7 @@ def _written_at(path: Path) -> int:
     return 0
 
 
-def _needless(kept: dict[str, str], after: str) -> list[str]:
+def _obsolete_states(kept: dict[str, str], after: str) -> list[str]:
     """Returns the states that are no longer needed. ``after``: the state from which the client
     continues, as the server has decided.
     """

@@ -9,7 +9,7 @@ from typing import Any
 
 from fluffle.schemas import Evaluation, GlobalModel
 from fluffle.schemas.messages import VALIDATION
-from fluffle.worker.services.turn_answers import defined, numbers
+from fluffle.worker.services.turn_answers import defined_metrics, sanitise_metrics
 from fluffle.worker.tasks.registry import load_task, users_code
 from fluffle.worker.training.interface import LocalTrainer, Scope, StateOf
 
@@ -19,7 +19,7 @@ _log = logging.getLogger(__name__)
 _LOSSES = ("loss", f"{VALIDATION}loss")
 
 
-def measured(
+def evaluate_version(
     model: GlobalModel, trainer: LocalTrainer, state_of: StateOf
 ) -> tuple[dict[str, float], int]:
     """Returns the metrics of a version, and the number of examples.
@@ -35,10 +35,10 @@ def evaluation_of(
     model: GlobalModel, worker: str, metrics: Mapping[str, Any], examples: int, seconds: float = 0.0
 ) -> Evaluation:
     """Returns the message with the result of an evaluation. Metrics that are not finite are left
-    out, and the log names them. Raises: UserError in the same cases as ``numbers``.
+    out, and the log names them. Raises: UserError in the same cases as ``sanitise_metrics``.
     """
-    found = numbers(metrics)
-    finite = defined(found)
+    found = sanitise_metrics(metrics)
+    finite = defined_metrics(found)
     if left_out := sorted(found.keys() - finite.keys()):
         _log.info(
             f"version {model.version}: these metrics were left out, because they are not finite: "

@@ -7,17 +7,22 @@ import time
 from collections.abc import Callable
 from functools import partial
 
-from fluffle.base.checkpoint_fields import saved
-from fluffle.base.errors import contained, describe
+from fluffle.base.checkpoint_fields import saved_fields
+from fluffle.base.errors import describe, reraise_if_fatal
 from fluffle.base.tracebacks import show_once
 from fluffle.broker import Envelope, WorkerPort
 from fluffle.schemas import Assignment, Evaluation, GlobalModel, Message, Plan, RunStamp
-from fluffle.worker.data.reading_context import reading
-from fluffle.worker.engines.plan_cache import PerPlan
+from fluffle.worker.data.reading_context import reading_context
+from fluffle.worker.engines.plan_cache import PlanCache
 from fluffle.worker.engines.registry import make_trainer
 from fluffle.worker.services.client_state_store import ClientStates
-from fluffle.worker.services.evaluations import evaluation_of, measured
-from fluffle.worker.services.model_receiver import ReceivedModel, models, tell_unable, with_weights
+from fluffle.worker.services.evaluations import evaluate_version, evaluation_of
+from fluffle.worker.services.model_receiver import (
+    ReceivedModel,
+    iter_models,
+    report_cannot_join,
+    with_weights,
+)
 from fluffle.worker.services.shutdown import Service, Shutdown
 from fluffle.worker.services.state_transfer import StateTransfer
 from fluffle.worker.services.turn_answers import failed_update, initial_update
@@ -27,7 +32,7 @@ from fluffle.worker.training.interface import LocalTrainer
 _log = logging.getLogger(__name__)
 
 
-class Cadence:
+class EvaluationSchedule:
     """Decides which versions are evaluated: the first version that the evaluator receives, one
     version after every N updates, and the last version.
 
@@ -35,7 +40,7 @@ class Cadence:
     examples.
     """
 
-    SAVED = saved("_run_id", "_version", "_has_test", "_updates")
+    SAVED = saved_fields("_run_id", "_version", "_has_test", "_updates")
 
     def __init__(self) -> None:
         self._run_id = ""
@@ -116,13 +121,13 @@ class EvaluatorService(Service):
         self._states = StateTransfer(port, states or ClientStates(), evaluator_id)
         self._on_evaluation = on_evaluation
         self._shutdown = Shutdown(port, "evaluation")
-        self._trainers = PerPlan(make_trainer)
+        self._trainers = PlanCache(make_trainer)
         self._has_evaluated = False
 
     def _watch_models(self) -> None:
         self._port.want_exact_models()
-        cadence = Cadence()
-        for received, _ in filter(None, models(self._port, self._id, self._shutdown.told)):
+        cadence = EvaluationSchedule()
+        for received, _ in filter(None, iter_models(self._port, self._id, self._shutdown.told)):
             model = received.model
             if self._run_id not in ("", model.run.run_id):
                 continue
@@ -141,7 +146,7 @@ class EvaluatorService(Service):
                 if not self._stay:
                     return
 
-    def _fetch_and_evaluate(self, received: ReceivedModel, cadence: Cadence) -> None:
+    def _fetch_and_evaluate(self, received: ReceivedModel, cadence: EvaluationSchedule) -> None:
         whole = with_weights(received, self._port, self._id, self._shutdown.told)
         if whole is None or not cadence.knows(whole.model):
             return
@@ -155,11 +160,11 @@ class EvaluatorService(Service):
         turn = Assignment.to_initialise(model.run, model.plan)
         answer: Message
         try:
-            with reading(among_sites=model.plan.residents is not None):
+            with reading_context(among_sites=model.plan.residents is not None):
                 weights = self._trainers.of(model.plan).initial()
             answer = initial_update(turn, self._id, weights)
         except BaseException as error:  # after a few failures the aggregator gives up
-            answer = failed_update(turn, self._id, 0, contained(error))
+            answer = failed_update(turn, self._id, 0, reraise_if_fatal(error))
             _log.warning(f"cannot build the weights of version 0: {describe(error)}")
         self._shutdown.submit(Envelope.of(answer))
 
@@ -173,14 +178,14 @@ class EvaluatorService(Service):
         stop = self._shutdown.told.is_set
         state_of = partial(self._states.for_evaluation, model.run.run_id, stop=stop)
         try:
-            with reading(among_sites=model.plan.residents is not None):
-                metrics, examples = measured(model, self._trainers.of(model.plan), state_of)
+            with reading_context(among_sites=model.plan.residents is not None):
+                metrics, examples = evaluate_version(model, self._trainers.of(model.plan), state_of)
             seconds = time.perf_counter() - started
             evaluation = evaluation_of(model, self._id, metrics, examples, seconds)
         except BaseException as error:
-            contained(error)
+            reraise_if_fatal(error)
             if isinstance(error, OtherTask):
-                tell_unable(self._port, model.run, self._id, describe(error))
+                report_cannot_join(self._port, model.run, self._id, describe(error))
             if not (self._stay or self._has_evaluated or stop()):
                 raise
             show_once(error)

@@ -12,9 +12,9 @@ from collections.abc import Callable
 
 from fluffle.base.durations import seconds_unit
 from fluffle.schemas.hang_timeout import FIRST_WARNING_S, SLOW_STEP_S, hang_timeout_s, recent_pauses
-from fluffle.schemas.wire.stall_header import Stillness
-from fluffle.schemas.wire.transfer_progress import Progress
-from fluffle.worker.training.progress import Counter, Pulse, Stretch
+from fluffle.schemas.wire.stall_header import StallReport
+from fluffle.schemas.wire.transfer_progress import TransferProgress
+from fluffle.worker.training.progress import Counter, WorkPhase, WorkProgress
 
 _log = logging.getLogger(__name__)
 
@@ -22,7 +22,7 @@ _log = logging.getLogger(__name__)
 _PLACES = 3
 
 
-class Patience:
+class WarningTimeout:
     """Knows which pauses are long for the trainings of one run."""
 
     def __init__(self, least_s: float, remedy: str) -> None:
@@ -46,7 +46,7 @@ class Patience:
         self._pauses = recent_pauses(self._pauses, pause_s)
 
 
-class Watch:
+class HangWatchdog:
     """Watches one training. Only one thread at a time may look."""
 
     #: How often the watches of this process have seen progress. This is the progress of a slot
@@ -55,13 +55,13 @@ class Watch:
 
     def __init__(
         self,
-        pulse: Pulse,
+        work_progress: WorkProgress,
         subject: str,
-        patience: Patience,
+        patience: WarningTimeout,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         """subject: how the log names the work, such as "version 7"."""
-        self.pulse = pulse
+        self.work_progress = work_progress
         #: Where the work stands, during a long pause. Otherwise "". For any thread.
         self.standstill = ""
         self.subject = subject
@@ -77,42 +77,44 @@ class Watch:
         #: The length of the present pause at its last warning.
         self._warned_s = 0.0
 
-    def look(self, transfer: Progress | None) -> Stillness:
+    def look(self, transfer: TransferProgress | None) -> StallReport:
         """Returns what is known now. transfer: the progress of the connection."""
         now = self._clock()
-        pulse = self.pulse
-        counter = pulse.counter
+        work_progress = self.work_progress
+        counter = work_progress.counter
         step = counter() if counter else 0
-        if transfer and pulse.stretch.is_transfer and transfer.furthest != self._bytes:
+        if transfer and work_progress.phase.is_transfer and transfer.furthest != self._bytes:
             self._bytes = transfer.furthest
             self._bytes_moved_at = now
         is_queued = step is None
-        seen = pulse.beats, self._bytes, step, is_queued and Watch._moves_of_all
+        seen = work_progress.beats, self._bytes, step, is_queued and HangWatchdog._moves_of_all
         if seen != self._seen:
             self._seen = seen
             self._move(now)
-            Watch._moves_of_all += not is_queued
+            HangWatchdog._moves_of_all += not is_queued
         if counter is not self._loop:
             self._loop = counter
             self._longest_in_loop_s = 0.0
         pause_s = now - self._moved_at
         # A connection has its own warnings, and a job in a queue does not hang.
-        if step is not None and not (pulse.stretch.is_transfer or pulse.stretch is Stretch.QUEUE):
+        if step is not None and not (
+            work_progress.phase.is_transfer or work_progress.phase is WorkPhase.QUEUE
+        ):
             self._longest_s = max(self._longest_s, pause_s)
             self._warn_if_long(pause_s, step)
         # The first step may compile, so only the second one shows that the loop runs.
         has_steps = (step or 0) > 1 and self._longest_in_loop_s < SLOW_STEP_S
-        return Stillness(int(pause_s), has_steps)
+        return StallReport(int(pause_s), has_steps)
 
-    def without_computation(self) -> Stillness:
-        """Returns the stillness for somebody who knows only the transfers, and when work began."""
-        return Stillness(int(self._clock() - self._bytes_moved_at))
+    def without_computation(self) -> StallReport:
+        """Returns the report for somebody who knows only the transfers, and when work began."""
+        return StallReport(int(self._clock() - self._bytes_moved_at))
 
     def end(self) -> None:
         """Note that the work has ended."""
         self._move(self._clock())
-        Watch._moves_of_all += 1
-        if self.pulse.has_trained:
+        HangWatchdog._moves_of_all += 1
+        if self.work_progress.has_trained:
             self._patience.learn(self._longest_s)
 
     def _move(self, now: float) -> None:
@@ -127,8 +129,10 @@ class Watch:
     def _warn_if_long(self, pause_s: float, step: int) -> None:
         if pause_s < self._patience.seconds:
             return
-        where = f"while it {self.pulse.stretch.value}" + (f", at step {step:,}" if step else "")
-        stacks = {", called from ".join(one[:_PLACES]) for one in self.pulse.places()}
+        where = f"while it {self.work_progress.phase.value}" + (
+            f", at step {step:,}" if step else ""
+        )
+        stacks = {", called from ".join(one[:_PLACES]) for one in self.work_progress.places()}
         if stacks:
             where += f", in {' or in '.join(sorted(stacks))}"
         self.standstill = f"has shown no progress for {_duration(pause_s)} {where}"

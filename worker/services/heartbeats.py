@@ -16,10 +16,10 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from fluffle.schemas.hang_timeout import WORKER_WARNING_S
-from fluffle.schemas.wire.stall_header import Stillness
-from fluffle.schemas.wire.transfer_progress import Progress
-from fluffle.worker.services.hang_watchdog import Patience, Watch
-from fluffle.worker.training.progress import Stretch, beating
+from fluffle.schemas.wire.stall_header import StallReport
+from fluffle.schemas.wire.transfer_progress import TransferProgress
+from fluffle.worker.services.hang_watchdog import HangWatchdog, WarningTimeout
+from fluffle.worker.training.progress import WorkPhase, track_progress
 
 #: The time in seconds after which a worker reports a training.
 LONG_S = 2.0
@@ -38,19 +38,19 @@ class LongTraining(NamedTuple):
     """What a worker reports about a training."""
 
     client: str
-    stillness: Stillness
+    stall_report: StallReport
 
 
 @dataclass(eq=False)
 class _Turn:
     client: str
-    watch: Watch
+    watch: HangWatchdog
     #: The times of the next look at its progress, and of its next report.
     look_at: float
     report_at: float
 
 
-class AtWork:
+class Heartbeats:
     """Knows which clients a worker is training now, and when the worker should report these
     trainings to the aggregator. Thread-safe.
     """
@@ -60,7 +60,7 @@ class AtWork:
         self._clock = clock
         self._lock = threading.Lock()
         self._turns: list[_Turn] = []
-        self._patience = Patience(WORKER_WARNING_S, _REMEDY)
+        self._patience = WarningTimeout(WORKER_WARNING_S, _REMEDY)
         self._quiet_since = clock()
 
     def forget_pauses(self) -> None:
@@ -71,8 +71,8 @@ class AtWork:
     @contextmanager
     def on(self, client: str) -> Iterator[None]:
         """Inside this context, this thread's work counts as the client's training."""
-        with beating() as pulse:
-            watch = Watch(pulse, f"client {client}", self._patience, self._clock)
+        with track_progress() as work_progress:
+            watch = HangWatchdog(work_progress, f"client {client}", self._patience, self._clock)
             due = self._clock() + LONG_S
             turn = _Turn(client, watch, due, due)
             with self._lock:
@@ -91,7 +91,7 @@ class AtWork:
             is_long = min(pauses, default=0) >= self._patience.seconds
             return [turn.client for turn in self._turns] if is_long else []
 
-    def news(self, transfer: Progress | None = None) -> list[LongTraining | None]:
+    def news(self, transfer: TransferProgress | None = None) -> list[LongTraining | None]:
         """Returns the trainings that take long and should be reported to the aggregator now. If an
         entry is None, the worker should only report that it is alive.
 
@@ -103,14 +103,14 @@ class AtWork:
             for turn in self._turns:
                 # Without its model, a turn is reported only during a transfer, so that the
                 # aggregator publishes a lost model again.
-                has_model = turn.watch.pulse.stretch is not Stretch.DOWNLOAD
+                has_model = turn.watch.work_progress.phase is not WorkPhase.DOWNLOAD
                 is_due = now >= turn.report_at and (has_model or transfer is not None)
                 if is_due or now >= turn.look_at:
                     turn.look_at = now + OFTEN_S
-                    stillness = turn.watch.look(transfer)
+                    stall_report = turn.watch.look(transfer)
                 if is_due:
                     turn.report_at = now + AGAIN_S
-                    found.append(LongTraining(turn.client, stillness))
+                    found.append(LongTraining(turn.client, stall_report))
         if not found and now - self._quiet_since >= (OFTEN_S if transfer else AGAIN_S):
             found.append(None)
         if found:

@@ -13,24 +13,24 @@ from dataclasses import dataclass
 from functools import cache
 from typing import Any, Generic, TypeVar
 
-from fluffle.base.logs import Lines, WarnOnce
+from fluffle.base.logs import LineHandler, WarnOnce
 from fluffle.executors.errors import AtBreakpoint
 from fluffle.schemas import Plan
 from fluffle.worker.engines.device_choice import device_in_use
-from fluffle.worker.engines.plan_cache import PerPlan
+from fluffle.worker.engines.plan_cache import PlanCache
 from fluffle.worker.training.interface import LocalTrainer
 
 _log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 MakeTrainer = Callable[[Plan], LocalTrainer]
-Trainers = PerPlan[LocalTrainer]
+Trainers = PlanCache[LocalTrainer]
 
 _this_thread = threading.local()
 
 
 @dataclass(slots=True)
-class Done(Generic[T]):
+class JobReport(Generic[T]):
     """What a slot reports about a job."""
 
     result: T | None = None
@@ -42,7 +42,7 @@ class Done(Generic[T]):
     warnings: Sequence[str] = ()
 
 
-class Reports:
+class JobReports:
     """Takes what slots report besides their results. Thread-safe."""
 
     def __init__(self) -> None:
@@ -51,7 +51,7 @@ class Reports:
         self._warn = WarnOnce(_log)
         self._lock = threading.Lock()
 
-    def take(self, done: Done[Any]) -> None:
+    def take(self, done: JobReport[Any]) -> None:
         """Note the slot's device, and log each warning that no slot has given before."""
         with self._lock:
             if done.device is not None and done.device not in self.devices:
@@ -67,7 +67,7 @@ class Reports:
 
 def open_slot(make_trainer: MakeTrainer, is_elsewhere: bool = False) -> None:
     """Make this thread a slot. is_elsewhere: whether it is outside the run's process."""
-    _this_thread.trainers = PerPlan(make_trainer)
+    _this_thread.trainers = PlanCache(make_trainer)
     _this_thread.is_elsewhere = is_elsewhere
     _this_thread.warnings = _kept_warnings() if is_elsewhere else []
 
@@ -76,7 +76,7 @@ def open_slot(make_trainer: MakeTrainer, is_elsewhere: bool = False) -> None:
 def _kept_warnings() -> list[str]:
     """Returns a list that gets this process's warnings from now on, instead of the screen."""
     kept: list[str] = []
-    handler = Lines("text")
+    handler = LineHandler("text")
     handler.setFormatter(None)
     handler.setLevel(logging.WARNING)
     handler.write = kept.append
@@ -86,20 +86,20 @@ def _kept_warnings() -> list[str]:
     return kept
 
 
-def do(job: Callable[[Trainers], T]) -> Done[T]:
+def run_job(job: Callable[[Trainers], T]) -> JobReport[T]:
     """Do a job in this thread's slot. The error is ``AtBreakpoint`` if the job must be repeated
     where a debugger can talk to the user.
     """
-    done: Done[T] = Done()
+    done: JobReport[T] = JobReport()
     started = time.perf_counter()
     with ExitStack() as stack:
-        reached = stack.enter_context(breakpoints_noted()) if _this_thread.is_elsewhere else []
+        reached = stack.enter_context(capture_breakpoints()) if _this_thread.is_elsewhere else []
         try:
             done.result = job(_this_thread.trainers)
         except BaseException as error:
             done.error = error
     if reached:
-        return Done(error=AtBreakpoint())
+        return JobReport(error=AtBreakpoint())
     done.seconds = time.perf_counter() - started
     done.device = device_in_use()
     done.warnings = tuple(_this_thread.warnings)
@@ -108,7 +108,7 @@ def do(job: Callable[[Trainers], T]) -> Done[T]:
 
 
 @contextmanager
-def breakpoints_noted() -> Iterator[list[bool]]:
+def capture_breakpoints() -> Iterator[list[bool]]:
     """Inside this context, ``breakpoint()`` only adds an item to the list that is yielded."""
     reached: list[bool] = []
     before = sys.breakpointhook

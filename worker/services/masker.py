@@ -6,7 +6,13 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from fluffle.schemas import ClientUpdate, Plan, UserError
-from fluffle.schemas.secure_masks import Sealed, check_room, fixed, info, mask
+from fluffle.schemas.secure_masks import (
+    Sealed,
+    check_value_range,
+    mask,
+    seal_context,
+    to_fixed_point,
+)
 from fluffle.schemas.tables.secure_aggregation import SecurePlan
 
 #: A function that returns an update in the form for sending. Raises: UserError if a value is
@@ -34,9 +40,9 @@ class Masker:
             raise UserError(
                 "This run requires signed updates: start the site with --signing-key FILE."
             )
-        words = fixed(update.tensors, secure.scale, secure.max_value)
+        words = to_fixed_point(update.tensors, secure.scale, secure.max_value)
         sealed = Sealed(update.run.run_id, words.size, secure.min_clients, secure.max_weight)
-        about = info(sealed, update.update_id, update.client)
+        about = seal_context(sealed, update.update_id, update.client)
         signing_key = self.signing_key if secure.signed else None
         masked = mask(words, secure.helper_key, about, signing_key)
         return update.model_copy(update={"tensors": masked})
@@ -64,9 +70,9 @@ class Masker:
         return ""
 
 
-def masked_later(update: ClientUpdate, secure: SecurePlan) -> ClientUpdate:
+def defer_masking(update: ClientUpdate, secure: SecurePlan) -> ClientUpdate:
     """Check that the update can be masked, but return the update without a mask. A site's gate
     first checks the update and then masks it itself.
     """
-    check_room(update.tensors, secure.max_value)
+    check_value_range(update.tensors, secure.max_value)
     return update

@@ -13,7 +13,7 @@ from pydantic import ValidationError
 from fluffle.broker import Envelope, WorkerPort
 from fluffle.schemas import DecodeError, Event, GlobalModel
 from fluffle.schemas.decoded_headers import ModelHeaders
-from fluffle.schemas.messages import ModelNotice, RunStamp, order
+from fluffle.schemas.messages import ModelNotice, RunStamp, model_order
 
 _log = logging.getLogger(__name__)
 
@@ -28,7 +28,7 @@ class ReceivedModel(NamedTuple):
     headers: ModelHeaders
 
 
-def models(
+def iter_models(
     port: WorkerPort, worker: str, stop: threading.Event
 ) -> Iterator[tuple[ReceivedModel, int] | None]:
     """Yields each newer model, and the bytes that have arrived since the last one, until ``stop``
@@ -44,7 +44,7 @@ def models(
         if envelope is None:
             yield None
         elif model := _model_in(envelope, port, worker):
-            newest = order(envelope.headers)
+            newest = model_order(envelope.headers)
             received = port.bytes_down - counted
             counted += received
             yield model, received
@@ -64,7 +64,7 @@ def download(
     """Returns this model or a newer one with its weights. Returns None if ``stop`` is set first, or
     if the download is no model.
     """
-    started, epoch, version, attempt = order(notice.headers())
+    started, epoch, version, attempt = model_order(notice.headers())
     while not stop.is_set():
         if envelope := port.wait_model((started, epoch, version, attempt - 1), _LOOK_UP_S):
             return _model_in(envelope, port, worker)
@@ -75,21 +75,21 @@ def _model_in(envelope: Envelope, port: WorkerPort, worker: str) -> ReceivedMode
     model = envelope.model()
     if model is None:
         port.forget_model(envelope)
-        tell_no_model(port, envelope, worker)
+        report_bad_model(port, envelope, worker)
         return None
     return ReceivedModel(model, ModelHeaders.of(envelope.headers))
 
 
-def tell_no_model(port: WorkerPort, envelope: Envelope, worker: str) -> None:
+def report_bad_model(port: WorkerPort, envelope: Envelope, worker: str) -> None:
     """Log why a message is not a readable model, and send the reason to the aggregator."""
     why = why_no_model(envelope)
     _log.warning(why)
     sent: dict[str, Any] = {key: envelope.headers.get(key) for key in RunStamp.model_fields}
     with suppress(ValidationError):  # the headers may not come from an aggregator
-        tell_unable(port, RunStamp.model_validate(sent), worker, why)
+        report_cannot_join(port, RunStamp.model_validate(sent), worker, why)
 
 
-def tell_unable(port: WorkerPort, run: RunStamp, worker: str, why: str) -> None:
+def report_cannot_join(port: WorkerPort, run: RunStamp, worker: str, why: str) -> None:
     """Tell the aggregator, for its log, why this worker cannot take part in the run."""
     port.emit(Envelope.of(Event(run=run, kind="unable", worker=worker, reason=why)))
 

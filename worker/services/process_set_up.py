@@ -16,13 +16,13 @@ from pathlib import Path
 from typing import Any
 
 from fluffle.base.errors import describe
-from fluffle.base.logs import silenced
+from fluffle.base.logs import silence_logger
 from fluffle.executors.factory import make_executor
 from fluffle.executors.interface import RemoteExecutor, SetUp
 from fluffle.plugins import user_code
 from fluffle.plugins.code_files import files_of, hashes_of
-from fluffle.plugins.normalised_code import plain_files
-from fluffle.plugins.registry import usual_code
+from fluffle.plugins.normalised_code import normalise_files
+from fluffle.plugins.registry import default_code_folder
 from fluffle.schemas import Plan, UserError
 from fluffle.schemas.metadata.provenance import DataDescription
 from fluffle.worker.data import stored_readings
@@ -31,7 +31,7 @@ from fluffle.worker.engines import onednn
 from fluffle.worker.engines.device_choice import REQUIRE_GPU, take_gpu
 from fluffle.worker.engines.registry import ENGINES, engine_for
 from fluffle.worker.engines.runtime import configure, engine_in_use
-from fluffle.worker.services.job_slot import breakpoints_noted
+from fluffle.worker.services.job_slot import capture_breakpoints
 from fluffle.worker.tasks import registry
 from fluffle.worker.tasks.data_description import describe as describe_data
 from fluffle.worker.tasks.pickling import reducer_for
@@ -60,14 +60,14 @@ def processes_with_task(
     then: the last step of the set-up.
     processes, cluster, common, reserves: as for ``make_executor``.
     """
-    defined_here = {name: user_code.registered(name, "class") for name in names}
+    defined_here = {name: user_code.find_local_class(name, "class") for name in names}
     in_files = [name for name, kind in defined_here.items() if kind is None]
     classes = [kind for kind in defined_here.values() if kind is not None]
     set_up: SetUp = [
         ProcessSetUp.like_here(engine_for(plan).name, on_cluster=cluster is not None),
-        CodeCheck.like_here(plan.code or usual_code(), in_files),
+        CodeCheck.like_here(plan.code or default_code_folder(), in_files),
         partial(_register, classes),
-        partial(registry.use, *registry.in_use()),
+        partial(registry.set_local_task, *registry.get_local_task()),
         partial(_load_task, plan, description),
         then,
     ]
@@ -105,9 +105,9 @@ class ProcessSetUp:
         """Returns the step that gives another process the settings of this process."""
         variables = {name: os.environ.get(name) for name in (registry.DATA, REQUIRE_GPU)}
         if on_cluster:  # processes on this machine inherit them
-            variables |= stored_readings.variables()
+            variables |= stored_readings.reading_environment()
         variables[onednn.VARIABLE] = onednn.users_value()
-        with_onednn = onednn.settle() if engine else onednn.imported_with()
+        with_onednn = onednn.resolve_setting() if engine else onednn.imported_with()
         script = getattr(sys.modules["__main__"], "__file__", None)
         return cls(engine, variables, script, TorchSettings.here(), with_onednn, _THIS_PROCESS)
 
@@ -131,16 +131,16 @@ class ProcessSetUp:
         if self.engine:
             configure(1, self.engine)
         self.torch.apply()
-        registry.use()
-        registry.forget()
+        registry.set_local_task()
+        registry.unload_tasks()
 
     def _choose_kernels(self) -> None:
         """Raises: UserError if a run's result would depend on which process trains a client."""
-        onednn.take_as_users()
+        onednn.mark_as_user_set()
         if self.engine is None:
-            onednn.give_new_runs(self.with_onednn)
+            onednn.set_default(self.with_onednn)
             return
-        if ENGINES[self.engine].may_use_tensorflow and onednn.lacks(self.with_onednn):
+        if ENGINES[self.engine].may_use_tensorflow and onednn.conflicts_with(self.with_onednn):
             raise UserError(
                 "it has imported TensorFlow with other kernels than this run uses. Restart it with "
                 f"{onednn.VARIABLE}={int(not onednn.imported_with())}."
@@ -159,10 +159,10 @@ class CodeCheck:
     @classmethod
     def like_here(cls, folder: Path, names: list[str]) -> CodeCheck:
         """Returns the check for the files of these classes, as this process has them."""
-        return cls(folder, names, hashes_of(plain_files(files_of(names, folder))))
+        return cls(folder, names, hashes_of(normalise_files(files_of(names, folder))))
 
     def __call__(self) -> None:
-        here = hashes_of(plain_files(files_of(self.names, self.folder)))
+        here = hashes_of(normalise_files(files_of(self.names, self.folder)))
         for file, wanted in self.hashes.items():
             if here.get(file) != wanted:
                 how = "is not the file with which the run began" if file in here else "is missing"
@@ -174,13 +174,13 @@ class CodeCheck:
 
 def _register(classes: list[type]) -> None:
     for kind in classes:
-        user_code.give(kind)
+        user_code.register_local_class(kind)
 
 
 def _load_task(plan: Plan, description: DataDescription) -> None:
     """Raises: UserError if the task has other examples than in the run's process."""
     # The run's process has already said what there is to say about the data.
-    with silenced(logging.getLogger("fluffle")), breakpoints_noted():
+    with silence_logger(logging.getLogger("fluffle")), capture_breakpoints():
         task = registry.load_task(plan)
         engine_for(plan).begin_run(task, plan)
         for part in description.parts:

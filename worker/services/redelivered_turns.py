@@ -34,7 +34,7 @@ _REMEMBERED = 10_000
 _Key = tuple[str, int]
 
 
-class ReturnedTurns:
+class RedeliveredTurns:
     """Remembers which turns a worker is training or has finished. So a turn that the broker
     delivers again is not trained twice. Thread-safe.
     """

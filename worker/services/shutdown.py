@@ -19,7 +19,7 @@ from abc import ABC, abstractmethod
 
 from fluffle.broker import Closed, Envelope, WorkerPort
 from fluffle.broker.parts import PART_BYTES
-from fluffle.worker.training.progress import Stretch, begin
+from fluffle.worker.training.progress import WorkPhase, begin_phase
 
 _log = logging.getLogger(__name__)
 
@@ -61,7 +61,7 @@ class Shutdown:
         Raises: MessageTooLarge, Closed. If the worker stops and the broker does not confirm the
         message in time, the error is also ``Closed``.
         """
-        begin(Stretch.UPLOAD)
+        begin_phase(WorkPhase.UPLOAD)
         this = object()
         self._unconfirmed[this] = envelope.size
         if self.told.is_set():

@@ -9,13 +9,13 @@ from __future__ import annotations
 from collections import Counter
 from functools import partial
 
-from fluffle.base.checkpoint_fields import saved
+from fluffle.base.checkpoint_fields import saved_fields
 from fluffle.schemas import Assignment, ClientUpdate, GlobalModel, Plan
 from fluffle.schemas.tables.devices import DevicesTable
 from fluffle.schemas.transforms import has_varying_size
 from fluffle.schemas.weights.rounded_model import saved_bytes
 from fluffle.worker.devices import DeviceOutcome, Devices, attack_of
-from fluffle.worker.engines.plan_cache import PerPlan
+from fluffle.worker.engines.plan_cache import PlanCache
 from fluffle.worker.services import turn
 from fluffle.worker.services.turn_answers import payload_bytes, upload_bytes
 
@@ -25,10 +25,10 @@ class SimulatedDevices:
     thread needs its own object.
     """
 
-    SAVED = saved("_lost", "_lost_for")
+    SAVED = saved_fields("_lost", "_lost_for")
 
     def __init__(self) -> None:
-        self._devices = PerPlan(Devices)
+        self._devices = PlanCache(Devices)
         #: How many times each turn of this version was lost. A deterministic cohort repeats lost
         #: turns. A repeated turn gets other random numbers, which depend on this count. With the
         #: same random numbers, the same turn would be lost again and again.
@@ -67,7 +67,7 @@ class SimulatedDevices:
             )
         except Exception as error:  # for example, the plan's numbers are too large
             return error
-        if not (yield turn.Available(partial(devices.next_start, client))):
+        if not (yield turn.AwaitDevice(partial(devices.next_start, client))):
             return None
         model = yield from turn.newest_model(assignment)  # a newer model may have arrived
         if model is None:
@@ -76,12 +76,12 @@ class SimulatedDevices:
         if download is None:
             download = download_bytes(model, assignment)
         base = turn.base_of(model, assignment)
-        yield turn.Wait(outcome.download_s(download))
+        yield turn.Sleep(outcome.download_s(download))
         if outcome.lost_at == "before_training":
             return None
         # Only the training shows how many bytes such an upload has, also if it is lost.
         size_varies = bool(plan.extras) or has_varying_size(plan.update or ())
-        result: ClientUpdate | BaseException | turn.TooOld | None = yield turn.Train(
+        result: ClientUpdate | BaseException | turn.TooOld | None = yield turn.TrainClient(
             assignment,
             model,
             epochs=outcome.epochs,
@@ -92,12 +92,12 @@ class SimulatedDevices:
         if isinstance(result, turn.TooOld):
             return result
         if isinstance(result, BaseException):
-            yield turn.Wait(0.0)
+            yield turn.Sleep(0.0)
             return result
         if outcome.lost_at == "after_training":
             return None
         sent = upload_bytes(plan, base) if result is None else payload_bytes(result.tensors)
-        yield turn.Wait(outcome.upload_s(sent))
+        yield turn.Sleep(outcome.upload_s(sent))
         return result if outcome.lost_at is None else None
 
 
@@ -116,7 +116,9 @@ def describes_devices(plan: Plan) -> bool:
     return plan.devices not in (None, DevicesTable())
 
 
-def end_of(outcome: DeviceOutcome, download: int, upload: int, examples: int, at: float) -> float:
+def finish_time(
+    outcome: DeviceOutcome, download: int, upload: int, examples: int, at: float
+) -> float:
     """Returns the time when a device finishes a turn that begins at the time ``at``. Sizes are in
     bytes.
     """

@@ -19,7 +19,7 @@ from typing import Any
 
 import numpy as np
 
-from fluffle.base.errors import contained
+from fluffle.base.errors import reraise_if_fatal
 from fluffle.broker import Delivery, Envelope, MessageTooLarge, WorkerPort
 from fluffle.broker.tracing import NOTHING, OFF, Span, Tracing
 from fluffle.schemas import (
@@ -35,17 +35,17 @@ from fluffle.schemas import (
     Tensors,
     UserError,
 )
-from fluffle.schemas.messages import ModelNotice, order
+from fluffle.schemas.messages import ModelNotice, model_order
 from fluffle.schemas.tables.update_steps import Noise
 from fluffle.schemas.weights.rounded_model import as_received
 from fluffle.schemas.wire.headers import CHECKS_STATE
-from fluffle.worker.engines.plan_cache import PerPlan
+from fluffle.worker.engines.plan_cache import PlanCache
 from fluffle.worker.engines.registry import make_slot_trainer
 from fluffle.worker.services import turn as steps
 from fluffle.worker.services.client_state_store import ClientStates
-from fluffle.worker.services.heartbeats import AtWork
+from fluffle.worker.services.heartbeats import Heartbeats
 from fluffle.worker.services.model_receiver import download
-from fluffle.worker.services.redelivered_turns import ReturnedTurns
+from fluffle.worker.services.redelivered_turns import RedeliveredTurns
 from fluffle.worker.services.shutdown import Shutdown
 from fluffle.worker.services.simulated_devices import SimulatedDevices
 from fluffle.worker.services.slot_processes import ProcessTrainer
@@ -57,11 +57,11 @@ from fluffle.worker.services.turn_answers import (
     make_update,
     payload_bytes,
 )
-from fluffle.worker.services.turn_limiter import Turnstile
+from fluffle.worker.services.turn_limiter import TurnLimiter
 from fluffle.worker.services.unchanged_weights import warn_if_unchanged, why_unchanged
 from fluffle.worker.training.interface import LocalTrainer
 from fluffle.worker.training.interrupt import TrainingStopped
-from fluffle.worker.training.progress import Stretch, beat, begin
+from fluffle.worker.training.progress import WorkPhase, beat, begin_phase
 
 _log = logging.getLogger(__name__)
 
@@ -87,8 +87,8 @@ class SlotContext:
     #: Stores the states that clients keep for their next turns. The code that made this object must
     #: close it.
     states: ClientStates = field(default_factory=ClientStates)
-    returned: ReturnedTurns = field(default_factory=ReturnedTurns)
-    at_work: AtWork = field(default_factory=AtWork)
+    returned: RedeliveredTurns = field(default_factory=RedeliveredTurns)
+    at_work: Heartbeats = field(default_factory=Heartbeats)
     #: A function that is called after each turn with the turn's answer, or with None if the answer
     #: was lost or the run had ended.
     on_turn: Callable[[Message | None], None] = lambda answer: None
@@ -98,7 +98,7 @@ class SlotContext:
     #: devices. On all other workers, a plan cannot switch the simulation on.
     simulate_devices: bool = False
     #: Divides the places for trainings among several runs.
-    turnstile: Turnstile = field(default_factory=lambda: Turnstile(sys.maxsize))
+    turn_limiter: TurnLimiter = field(default_factory=lambda: TurnLimiter(sys.maxsize))
     #: Receives the spans of turns that the aggregator traces.
     tracing: Tracing = OFF
 
@@ -115,7 +115,7 @@ class Slot:
         self._port = worker.port
         #: Set when the worker should stop.
         self._stop = worker.shutdown.told
-        self._trainers = PerPlan(make_trainer)
+        self._trainers = PlanCache(make_trainer)
         self._on_device = SimulatedDevices().train if worker.simulate_devices else None
         self._states = StateTransfer(worker.port, worker.states, worker.worker_id)
         #: The state that the update of the current turn takes to the run.
@@ -134,9 +134,9 @@ class Slot:
             again = self._worker.returned.issued_again()
             delivery = again or self._port.receive_assignment(_LOOK_UP_S)
             if delivery is not None:
-                self._take(delivery)
+                self._handle_delivery(delivery)
 
-    def _take(self, delivery: Delivery) -> None:
+    def _handle_delivery(self, delivery: Delivery) -> None:
         try:
             assignment = delivery.envelope.message()
         except NewerSchema as error:
@@ -166,7 +166,7 @@ class Slot:
         self._span = self._begin_span(delivery)
         sent = None
         try:
-            sent = self._drive_inside(assignment)
+            sent = self._run_tracked_turn(assignment)
         finally:
             self._state_to_send = {}
             self._span.end(sent=sent.type if sent is not None else "nothing")
@@ -177,7 +177,7 @@ class Slot:
         self._worker.on_turn(sent)
         if assignment.plan is not None:
             self._compile_ahead(assignment.plan)
-        self._rest(assignment.run)
+        self._pause_between_turns(assignment.run)
 
     def _begin_span(self, delivery: Delivery) -> Span:
         headers = delivery.envelope.headers
@@ -189,50 +189,50 @@ class Slot:
         for delivery in deliveries:
             self._port.ack(delivery)
 
-    def _drive_inside(self, assignment: Assignment) -> Message | None:
-        turnstile = self._worker.turnstile
-        if not turnstile.enter(self._port, self._stop):
+    def _run_tracked_turn(self, assignment: Assignment) -> Message | None:
+        turn_limiter = self._worker.turn_limiter
+        if not turn_limiter.enter(self._port, self._stop):
             return None
         try:
             with self._worker.at_work.on(assignment.client):
-                return self._drive(assignment)
+                return self._run_turn(assignment)
         finally:
-            turnstile.leave(self._port)
+            turn_limiter.leave(self._port)
 
-    def _drive(self, assignment: Assignment) -> Message | None:
+    def _run_turn(self, assignment: Assignment) -> Message | None:
         """Run the turn. Returns the message that was sent, or None if no message was sent."""
         sent: list[Message] = []
 
         def do(step: steps.Action) -> Any:
-            if isinstance(step, steps.Submit | steps.Report):
+            if isinstance(step, steps.Submit | steps.ReportFailure):
                 self._worker.returned.answering(assignment)
             match step:
-                case steps.Initialise(_, plan):
+                case steps.InitialiseModel(_, plan):
                     with self._span.start("initialise"):
                         return self._initialise(assignment, plan)
-                case steps.Fetch(seen):
-                    begin(Stretch.DOWNLOAD)
+                case steps.AwaitModel(seen):
+                    begin_phase(WorkPhase.DOWNLOAD)
                     with self._span.start("wait for model"):
                         model = self._fetch(assignment, seen)
-                    begin(Stretch.LOADING)
+                    begin_phase(WorkPhase.LOADING)
                     return model and as_received(model)
-                case steps.Available(next_start):
+                case steps.AwaitDevice(next_start):
                     return self._wait_for_device(next_start, assignment.run)
-                case steps.Wait(seconds):
-                    self._live(seconds, assignment.run)
+                case steps.Sleep(seconds):
+                    self._wait_simulated(seconds, assignment.run)
                 case steps.Begin():
                     pass
-                case steps.Train():
+                case steps.TrainClient():
                     return self._train(step)
                 case steps.Pause(seconds):
                     self._pause_s = seconds
                 case steps.Submit(update):
                     if update.sends == "initial" or not self._is_over(assignment.run):
                         sent.append(self._submit(assignment, update))
-                case steps.Report(error, base_version):
+                case steps.ReportFailure(error, base_version):
                     sent.append(self._report(assignment, base_version, error))
 
-        steps.drive(steps.turn_of(assignment, self._on_device), do)
+        steps.drive_turn(steps.turn_actions(assignment, self._on_device), do)
         return sent[0] if sent else None
 
     # ---- steps
@@ -241,7 +241,7 @@ class Slot:
         try:
             weights = self._trainers.of(plan).initial()
         except BaseException as error:
-            return contained(error)
+            return reraise_if_fatal(error)
         return initial_update(assignment, self._worker.worker_id, weights)
 
     def _compile_ahead(self, plan: Plan) -> None:
@@ -253,14 +253,14 @@ class Slot:
             if hasattr(trainer, "compile_ahead"):  # JAX compiles for a client's number of examples
                 trainer.compile_ahead()
         except BaseException as error:
-            contained(error)  # the first turn reports the problem
+            reraise_if_fatal(error)  # the first turn reports the problem
 
     def _fetch(self, assignment: Assignment, seen: GlobalModel | None) -> GlobalModel | None:
         """Returns the newest model. It has its weights if the turn can train it."""
         while isinstance(model := self._newer_than(seen), ModelNotice):
             if steps.verdict(assignment, model) != "train":
                 break
-            with self._worker.turnstile.aside(self._port):
+            with self._worker.turn_limiter.aside(self._port):
                 whole = download(model, self._port, self._worker.worker_id, self._stop)
             if whole is not None:
                 return whole.model
@@ -275,28 +275,28 @@ class Slot:
             if model is None and envelope is not None:
                 self._port.forget_model(envelope)
                 envelope = None
-            newest = order(envelope.headers) if envelope else None
-            with self._worker.turnstile.aside(self._port):  # turns of other runs may train now
+            newest = model_order(envelope.headers) if envelope else None
+            with self._worker.turn_limiter.aside(self._port):  # turns of other runs may train now
                 envelope = self._port.wait_notice(newest, _LOOK_UP_S) or envelope
         return None
 
     def _wait_for_device(self, next_start: Callable[[float], float], run: RunStamp) -> bool:
         now = max(0.0, time.time() - run.run_started / 1000)
         start = next_start(now)
-        return start < math.inf and self._live(start - now, run)
+        return start < math.inf and self._wait_simulated(start - now, run)
 
-    def _train(self, step: steps.Train) -> ClientUpdate | BaseException | steps.TooOld | None:
+    def _train(self, step: steps.TrainClient) -> ClientUpdate | BaseException | steps.TooOld | None:
         try:
             trainer = self._trainers.of(step.model.plan)
             state = self._states.load(step, partial(self._is_wanted, step.assignment.run))
             if self._came_back and any(isinstance(s, Noise) for s in step.model.plan.update or ()):
                 self._warn_noise_again(step.assignment)
-            stop = self._stop_of(trainer, step.model)
-            begin(Stretch.TRAINING)
+            stop = self._stop_condition(trainer, step.model)
+            begin_phase(WorkPhase.TRAINING)
             with self._span.start("train", base_version=step.model.version):
                 trained = train_turn(trainer, step, state, stop)
-            self._live_on(step.takes_s(trained.examples) - trained.seconds, step.model)
-            begin(Stretch.ENCODING)
+            self._wait_training_time(step.takes_s(trained.examples) - trained.seconds, step.model)
+            begin_phase(WorkPhase.ENCODING)
             of_turn = payload_bytes(step.assignment.tensors or {})
             facts = {
                 "worker": self._worker.worker_id,
@@ -320,20 +320,22 @@ class Slot:
                 )
             return steps.TooOld()
         except BaseException as error:  # after an error in a task, the worker skips only one turn
-            return contained(error)
+            return reraise_if_fatal(error)
         self._failures = 0
         return update
 
     def _is_wanted(self, run: RunStamp) -> bool:
-        return not (self._stop.is_set() or self._is_past(run))
+        return not (self._stop.is_set() or self._is_outdated(run))
 
-    def _stop_of(self, trainer: LocalTrainer, base: GlobalModel) -> Callable[[], bool] | None:
+    def _stop_condition(
+        self, trainer: LocalTrainer, base: GlobalModel
+    ) -> Callable[[], bool] | None:
         """Returns the function that says when a training from this base should stop, if any."""
         if isinstance(trainer, ProcessTrainer):  # many trainings may still wait for a process
             return lambda: self._is_too_old(base) or self._is_over(base.run)
         return None if base.plan.stops_beyond is None else partial(self._is_too_old, base)
 
-    def _live_on(self, seconds: float, base: GlobalModel) -> None:
+    def _wait_training_time(self, seconds: float, base: GlobalModel) -> None:
         """Wait until the training time of the simulated device has passed.
 
         Raises: TrainingStopped if the base version becomes too old during this time.
@@ -345,7 +347,7 @@ class Slot:
                 break
             self._wait(_STOP_LOOK_UP_S)
             seconds -= _STOP_LOOK_UP_S
-        self._live(seconds, base.run)
+        self._wait_simulated(seconds, base.run)
 
     def _is_too_old(self, base: GlobalModel) -> bool:
         """Returns whether an update from this base version would now be too old to count."""
@@ -353,7 +355,7 @@ class Slot:
         if newest is None:
             return False
         run_id = str(newest.headers.get("run_id"))
-        version = order(newest.headers).version
+        version = model_order(newest.headers).version
         return steps.is_too_old(base, run_id, version)
 
     def _warn_noise_again(self, assignment: Assignment) -> None:
@@ -365,7 +367,7 @@ class Slot:
 
     def _warn_lost_state(self, assignment: Assignment) -> None:
         client = assignment.client
-        if self._came_back or self._is_past(assignment.run):
+        if self._came_back or self._is_outdated(assignment.run):
             # The client may have trained several further turns, so this turn's state may already be
             # deleted.
             _log.info(
@@ -420,13 +422,15 @@ class Slot:
         if model is None:
             return False
         same = model.run.run_id == run.run_id
-        return model.final if same else steps.leadership(model.run) > steps.leadership(run)
+        return (
+            model.final if same else steps.leader_sort_key(model.run) > steps.leader_sort_key(run)
+        )
 
     def _newest_model(self) -> GlobalModel | None:
         newest = self._port.newest_model()
         return newest.model() if newest else None
 
-    def _rest(self, run: RunStamp) -> None:
+    def _pause_between_turns(self, run: RunStamp) -> None:
         """Wait between two turns if trainings have failed, or if the plan sets a pause."""
         rest = 0.0
         # A single failure is probably the client's. Workers that simulate a run together have the
@@ -434,26 +438,26 @@ class Slot:
         if self._failures > 1 and not self._worker.simulate_devices:
             rest = min(_LONGEST_REST_S, _REST_S * 2 ** min(self._failures, 16))
         self._wait(rest)
-        self._live(self._pause_s - rest, run)
+        self._wait_simulated(self._pause_s - rest, run)
 
-    def _live(self, seconds: float, run: RunStamp) -> bool:
+    def _wait_simulated(self, seconds: float, run: RunStamp) -> bool:
         """Wait for a time that the run's plan defines. Returns False if the run ends or gets a
         newer leader before the time has passed.
         """
         while seconds > 0 and not self._stop.is_set():
-            if seconds > _PAUSE_LOOK_UP_S and self._is_past(run):
+            if seconds > _PAUSE_LOOK_UP_S and self._is_outdated(run):
                 return False
             self._wait(min(seconds, _PAUSE_LOOK_UP_S))
             seconds -= _PAUSE_LOOK_UP_S
         return True
 
-    def _is_past(self, run: RunStamp) -> bool:
+    def _is_outdated(self, run: RunStamp) -> bool:
         """Returns whether turns of this leader are outdated, because a run has ended or a newer
         leader exists.
         """
         model = self._newest_model()
         return model is not None and (
-            model.final or steps.leadership(model.run) > steps.leadership(run)
+            model.final or steps.leader_sort_key(model.run) > steps.leader_sort_key(run)
         )
 
     def _wait(self, seconds: float) -> None:

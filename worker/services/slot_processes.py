@@ -21,30 +21,30 @@ from functools import partial
 from pathlib import Path
 from typing import TypeVar
 
-from fluffle.base.logs import silenced
+from fluffle.base.logs import silence_logger
 from fluffle.executors.errors import AtBreakpoint, Broken
 from fluffle.executors.interface import RemoteExecutor
 from fluffle.schemas import Plan, Tensors, UserError
 from fluffle.schemas.metadata.provenance import DataDescription
-from fluffle.schemas.tensors import Spec, misfit, spec
-from fluffle.worker.engines.plan_cache import PerPlan
+from fluffle.schemas.tensors import Spec, spec, spec_mismatch
+from fluffle.worker.engines.plan_cache import PlanCache
 from fluffle.worker.engines.process_capacity import process_capacity
 from fluffle.worker.engines.registry import engine_for, make_slot_trainer, make_trainer
 from fluffle.worker.services.job_slot import (
-    Done,
-    Reports,
+    JobReport,
+    JobReports,
     Trainers,
-    breakpoints_noted,
-    do,
+    capture_breakpoints,
     open_slot,
+    run_job,
 )
 from fluffle.worker.services.process_set_up import processes_with_task
 from fluffle.worker.services.step_file import steps_in, writing_steps
 from fluffle.worker.tasks import registry
 from fluffle.worker.tasks.data_description import describe
 from fluffle.worker.training.interface import ALL, Job, LocalTrainer, Scope, TrainingResult
-from fluffle.worker.training.interrupt import TrainingStopped, watched
-from fluffle.worker.training.progress import counting
+from fluffle.worker.training.interrupt import TrainingStopped, poll_for_stop
+from fluffle.worker.training.progress import count_steps
 
 _log = logging.getLogger(__name__)
 
@@ -74,8 +74,8 @@ class SlotProcesses:
         """
         self._count = count
         self._serves_evaluator = serves_evaluator
-        self._reports = Reports()
-        self._here = PerPlan(make_slot_trainer)
+        self._reports = JobReports()
+        self._here = PlanCache(make_slot_trainer)
         self._turn_here = threading.Lock()
         self._is_abandoned = False
         #: Guards all that follows.
@@ -115,13 +115,13 @@ class SlotProcesses:
             if future is None:
                 return None
             started = time.perf_counter()
-            with watched(stop, stop_file.touch), counting(partial(steps_in, step_file)):
+            with poll_for_stop(stop, stop_file.touch), count_steps(partial(steps_in, step_file)):
                 done = future.result()
         except Broken:
             if self._is_abandoned:
                 raise TrainingStopped from None
             with self._lock:
-                if self._works():
+                if self._is_responsive():
                     raise  # this client's training ends every process that tries it
             return None
         finally:
@@ -145,7 +145,7 @@ class SlotProcesses:
     @contextmanager
     def here(self, plan: Plan) -> Iterator[LocalTrainer]:
         """Lends the one trainer of this process. Slots that take turns need only one model."""
-        with counting(lambda: None):
+        with count_steps(lambda: None):
             self._turn_here.acquire()
         try:
             yield self._here.of(plan)
@@ -171,7 +171,7 @@ class SlotProcesses:
 
     def _submit(
         self, plan: Plan, tensors: Tensors, train: Callable[[_Base, Trainers], TrainingResult]
-    ) -> Future[Done[TrainingResult]] | None:
+    ) -> Future[JobReport[TrainingResult]] | None:
         with self._lock:
             if self._base is None or self._base.plan != plan:
                 self._end()
@@ -180,7 +180,7 @@ class SlotProcesses:
                 self._base = _Base(plan, tensors)
             if self._executor is None:
                 return None
-            return self._executor.submit(do, partial(train, self._base))
+            return self._executor.submit(run_job, partial(train, self._base))
 
     def _evaluate_on_gpu(self, plan: Plan, weights: Tensors, scope: Scope) -> _Measured | None:
         with self._lock:  # processes must not start while this one takes its room on the GPU
@@ -188,14 +188,14 @@ class SlotProcesses:
                 return self._evaluate_here(plan, weights, scope)
             # Only an ArrayTask reads the clients' states, which stay in this process.
             job = partial(_evaluate, plan, weights, replace(scope, state_of=None))
-            future = self._executor.submit(do, job)
+            future = self._executor.submit(run_job, job)
         return self._result_of(future.result())
 
     def _evaluate_here(self, plan: Plan, weights: Tensors, scope: Scope) -> _Measured:
         with self.here(plan) as trainer:
             return trainer.evaluate(weights, scope)
 
-    def _result_of(self, done: Done[T]) -> T | None:
+    def _result_of(self, done: JobReport[T]) -> T | None:
         self._reports.take(done)
         if isinstance(done.error, AtBreakpoint):  # this process has the terminal or the notebook
             return None
@@ -213,7 +213,7 @@ class SlotProcesses:
             room = process_capacity(engine_for(plan), evaluates_here=not self._serves_evaluator)
         count = min(self._count, room)
         if not count:
-            warn_of_turns("the memory has no room for another process")
+            warn_no_processes("the memory has no room for another process")
             return
         try:
             self._executor = processes_with_task(
@@ -225,18 +225,18 @@ class SlotProcesses:
                 common=(_Base,),
             )
         except UserError as error:
-            warn_of_turns(error)
-        if self._works():
+            warn_no_processes(error)
+        if self._is_responsive():
             _log.info(f"The slots train in {count} processes.")
 
-    def _works(self) -> bool:
+    def _is_responsive(self) -> bool:
         """Returns whether a process answers. If none can, the slots take turns from now on."""
         if self._executor is None:
             return False
         try:
             self._executor.submit(os.getpid).result()
         except Broken as error:
-            warn_of_turns(error)
+            warn_no_processes(error)
             self._executor.shutdown(cancel_futures=True)
             self._executor = None
         return self._executor is not None
@@ -285,12 +285,12 @@ class ProcessTrainer(SharedTrainer):
 
 def _trainers_classes(plan: Plan) -> list[str]:
     """Returns the names of the classes that a trainer loads."""
-    local = registry.in_use().task
+    local = registry.get_local_task().task
     task = plan.task.name if local is None else os.path.abspath(local)
     return [task, plan.partition.kind, plan.training.algorithm or ""]
 
 
-def warn_of_turns(why: UserError | str) -> None:
+def warn_no_processes(why: UserError | str) -> None:
     """Tell the user why the slots cannot train in processes."""
     _log.warning(f"The slots train one after the other, and use only one core: {why}")
 
@@ -300,9 +300,9 @@ def warn_of_turns(why: UserError | str) -> None:
 
 def _open_slot(plan: Plan, weights: Spec) -> None:
     """weights: those of the worker's own model."""
-    with silenced(logging.getLogger("fluffle")), breakpoints_noted():
+    with silence_logger(logging.getLogger("fluffle")), capture_breakpoints():
         trainer = make_slot_trainer(plan)
-    if wrong := misfit(spec(trainer.initial()), weights):
+    if wrong := spec_mismatch(spec(trainer.initial()), weights):
         raise UserError(
             f"model() returns another model there ({wrong}). Make settings such as the default "
             "dtype inside model()."

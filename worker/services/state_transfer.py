@@ -14,12 +14,13 @@ from fluffle.broker import AccessRefused, Envelope, WorkerPort
 from fluffle.schemas import DecodeError, RunStamp, Tensors, UserError
 from fluffle.schemas.codec import MAX_BODY_BYTES
 from fluffle.schemas.messages import ClientState, StateRequest
-from fluffle.schemas.weights.client_states import StateOffer, packed_state, unpacked_state
+from fluffle.schemas.weights.client_states import StateOffer, pack_state, unpack_state
 from fluffle.schemas.weights.extras import HEAD_BYTES
+from fluffle.schemas.wire.field_types import is_site
 from fluffle.worker.services.client_state_store import ClientStates
-from fluffle.worker.services.turn import Train
+from fluffle.worker.services.turn import TrainClient
 from fluffle.worker.services.turn_answers import load_state, payload_bytes, save_state
-from fluffle.worker.training.progress import Stretch, meanwhile
+from fluffle.worker.training.progress import WorkPhase, meanwhile
 
 _log = logging.getLogger(__name__)
 
@@ -41,7 +42,7 @@ class StateTransfer:
         self._states = states
         self._worker = worker
 
-    def load(self, step: Train, is_wanted: Callable[[], bool]) -> Tensors | None:
+    def load(self, step: TrainClient, is_wanted: Callable[[], bool]) -> Tensors | None:
         """Returns the state from which this training continues. Returns None if clients keep no
         state, or if it is lost. Raises: TurnOutdated, also if ``is_wanted`` returns False.
         """
@@ -50,20 +51,20 @@ class StateTransfer:
         if state is not None or not turn.after or self._offer(turn.run) is None:
             return state
         try:
-            with meanwhile(Stretch.DOWNLOAD):
-                answer = self._ask(turn.run, turn.client, turn.after, is_wanted)
+            with meanwhile(WorkPhase.DOWNLOAD):
+                answer = self._request_state(turn.run, turn.client, turn.after, is_wanted)
         except AccessRefused as error:
             _warn_refused(error)
             return None
         if answer is None or answer.outdated:
             raise TurnOutdated
         state = _unpacked(answer)
-        if state is not None and self._sends(step):
+        if state is not None and self._accepted_offer(step):
             # Others have trained this client since, so these states would only fill the disk.
             self._states.drop_unless_from(turn.run.run_id, turn.client, turn.after)
         return state
 
-    def save(self, step: Train, kept: Tensors, update_bytes: int) -> Tensors:
+    def save(self, step: TrainClient, kept: Tensors, update_bytes: int) -> Tensors:
         """Save the client's state after a training. Returns the tensors to add to its update."""
         packed = self._to_send(step, kept, update_bytes)
         try:
@@ -75,14 +76,11 @@ class StateTransfer:
             _log.warning(said, extra={"kind": "state not cached", "every_s": _SAID_EVERY_S})
         return packed
 
-    def _to_send(self, step: Train, kept: Tensors, update_bytes: int) -> Tensors:
-        if (offer := self._sends(step)) is None:
+    def _to_send(self, step: TrainClient, kept: Tensors, update_bytes: int) -> Tensors:
+        if (offer := self._accepted_offer(step)) is None:
             return {}
         largest = min(offer.largest, MAX_BODY_BYTES - HEAD_BYTES - update_bytes)
-        if (
-            payload_bytes(kept) <= largest
-            and payload_bytes(packed := packed_state(kept)) <= largest
-        ):
+        if payload_bytes(kept) <= largest and payload_bytes(packed := pack_state(kept)) <= largest:
             return packed
         _log.warning(
             f"the state of client {step.assignment.client} has {human_bytes(payload_bytes(kept))}, "
@@ -92,7 +90,7 @@ class StateTransfer:
         )
         return {}
 
-    def _sends(self, step: Train) -> StateOffer | None:
+    def _accepted_offer(self, step: TrainClient) -> StateOffer | None:
         """Returns the leader's offer, if this worker sends states to it."""
         plan = step.model.plan
         # The worker checks the plan, too, because these protections are against the aggregator.
@@ -110,13 +108,13 @@ class StateTransfer:
         Raises: UserError if the aggregator does not answer.
         """
         try:
-            while client.isdecimal() and (run := self._leader_with_offer(run_id)) is not None:
+            while not is_site(client) and (run := self._leader_with_offer(run_id)) is not None:
                 is_wanted = self._evaluators_wait(run, stop)
-                if (named := self._ask(run, client, None, is_wanted)) is None:
+                if (named := self._request_state(run, client, None, is_wanted)) is None:
                     continue
                 if (state := self._states.load(run_id, client, named.name)) is not None:
                     return state
-                answer = self._ask(run, client, named.name, is_wanted)
+                answer = self._request_state(run, client, named.name, is_wanted)
                 if answer is not None and not answer.outdated:
                     if (state := _unpacked(answer)) is not None:
                         return state
@@ -152,7 +150,7 @@ class StateTransfer:
             return None
         return StateOffer.of(newest.headers)
 
-    def _ask(
+    def _request_state(
         self, run: RunStamp, client: str, name: str | None, is_wanted: Callable[[], bool]
     ) -> ClientState | None:
         request = StateRequest(run=run, worker=self._worker, client=client, name=name)
@@ -167,7 +165,7 @@ class StateTransfer:
 
 def _unpacked(answer: ClientState) -> Tensors | None:
     with suppress(DecodeError):  # a damaged file counts as lost
-        return unpacked_state(answer.tensors or {})
+        return unpack_state(answer.tensors or {})
     return None
 
 

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from fluffle.worker.training.progress import beating
+from fluffle.worker.training.progress import track_progress
 
 #: The process looks at its steps at this interval, in seconds.
 _EVERY_S = 1.0
@@ -21,7 +21,7 @@ def writing_steps(file: Path) -> Iterator[None]:
     def write() -> None:
         written = 0
         while not done.wait(_EVERY_S):
-            counter = pulse.counter
+            counter = work_progress.counter
             step = (counter() if counter else None) or 0
             if step != written:
                 written = step
@@ -31,7 +31,7 @@ def writing_steps(file: Path) -> Iterator[None]:
     with suppress(OSError):  # a full disk must not fail the training
         file.touch(0o600)
     thread = threading.Thread(target=write, name="steps", daemon=True)
-    with beating() as pulse:
+    with track_progress() as work_progress:
         thread.start()
         try:
             yield

@@ -13,16 +13,16 @@ from dataclasses import replace
 import numpy as np
 
 from fluffle.schemas import Tensors, UserError
-from fluffle.schemas.submodel import OWN, Submodel, cut, pasted
-from fluffle.schemas.tensors import FROZEN, model_groups, not_finite
+from fluffle.schemas.submodel import OWN, Submodel, extract_submodel, insert_submodel
+from fluffle.schemas.tensors import FROZEN, first_non_finite, model_groups
 from fluffle.worker.engines.registry import engine_for
-from fluffle.worker.services.turn import Train
+from fluffle.worker.services.turn import TrainClient
 from fluffle.worker.training.interface import LocalTrainer, TrainingResult
 
 
 def train_turn(
     trainer: LocalTrainer,
-    step: Train,
+    step: TrainClient,
     state: Tensors | None,
     stop: Callable[[], bool] | None = None,
 ) -> TrainingResult:
@@ -45,8 +45,8 @@ def train_turn(
         )
     around = model | {name: np.zeros_like(model[name]) for name in submodel}
     around |= _own_tensors(own, state or {}, trainer)
-    trained = trainer.train(base | pasted(base, submodel, around), job, stop)
-    if name := not_finite(trained.tensors):  # the update would not show all such values
+    trained = trainer.train(base | insert_submodel(base, submodel, around), job, stop)
+    if name := first_non_finite(trained.tensors):  # the update would not show all such values
         raise UserError(
             f"the training diverged ({name} is not finite): try a smaller training.learning_rate"
         )
@@ -69,7 +69,7 @@ def _own_tensors(names: list[str], state: Tensors, trainer: LocalTrainer) -> Ten
 
 def _copied_from(whole: Tensors, submodel: Submodel) -> Tensors:
     """A view would keep the whole tensor in memory."""
-    return {name: array.copy() for name, array in cut(whole, submodel).items()}
+    return {name: array.copy() for name, array in extract_submodel(whole, submodel).items()}
 
 
 def _check_zeros(whole: Tensors, submodel: Submodel) -> None:

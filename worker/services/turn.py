@@ -42,8 +42,8 @@ from fluffle.schemas import (
     Tensors,
     UserError,
 )
-from fluffle.schemas.messages import order
-from fluffle.schemas.submodel import cut
+from fluffle.schemas.messages import model_order
+from fluffle.schemas.submodel import extract_submodel
 from fluffle.schemas.tensors import SENT, model_groups
 from fluffle.schemas.weights.extras import extras_in
 from fluffle.worker.devices import DeviceOutcome, pause_s
@@ -53,7 +53,7 @@ Verdict = Literal["train", "wait", "drop"]
 
 
 @dataclass(slots=True)
-class Initialise:
+class InitialiseModel:
     """Build the weights of version 0. The reply is an update with these weights, or the error that
     occurred.
     """
@@ -63,7 +63,7 @@ class Initialise:
 
 
 @dataclass(slots=True)
-class Fetch:
+class AwaitModel:
     """Wait for a model that is newer than ``seen``. The reply is the newest model, or None if no
     newer model will arrive.
     """
@@ -73,11 +73,13 @@ class Fetch:
 
 @dataclass(slots=True)
 class TooOld:
-    """A reply to ``Train``: the training was stopped, because its base version became too old."""
+    """A reply to ``TrainClient``: the training was stopped, because its base version became too
+    old.
+    """
 
 
 @dataclass(slots=True)
-class Train:
+class TrainClient:
     """Let the client train, starting from this model. The reply is the update, the error or
     ``TooOld``. If the update is not ``needed``, the reply can be None.
     """
@@ -123,7 +125,7 @@ class Submit:
 
 
 @dataclass(slots=True)
-class Report:
+class ReportFailure:
     """Report to the aggregator that the training failed."""
 
     error: BaseException
@@ -138,7 +140,7 @@ class Pause:
 
 
 @dataclass(slots=True)
-class Available:
+class AwaitDevice:
     """Wait until the client's device can start the turn. The reply is False if the turn expires
     first.
 
@@ -160,17 +162,27 @@ class Begin:
 
 
 @dataclass(slots=True)
-class Wait:
+class Sleep:
     """Wait for ``seconds`` before the next action of the turn."""
 
     seconds: float
 
 
-Action = Initialise | Fetch | Train | Submit | Report | Pause | Available | Begin | Wait
+Action = (
+    InitialiseModel
+    | AwaitModel
+    | TrainClient
+    | Submit
+    | ReportFailure
+    | Pause
+    | AwaitDevice
+    | Begin
+    | Sleep
+)
 #: A turn yields actions, and receives a reply to each. The actions' docstrings define the replies.
 #: If a docstring names no reply, the reply is None.
 Actions = Generator[Action, Any, None]
-#: The actions of a training. Their result is the reply to ``Train``.
+#: The actions of a training. Their result is the reply to ``TrainClient``.
 TrainingActions = Generator[Action, Any, ClientUpdate | BaseException | TooOld | None]
 
 
@@ -184,29 +196,29 @@ def base_of(model: GlobalModel, assignment: Assignment) -> Tensors:
     # Weights of the group SENT come after the version's weights, and so replace them.
     for_all = {name.removeprefix(SENT): array for name, array in model.tensors.items()}
     base = for_all | (assignment.tensors or {})
-    return base if submodel is None else cut(base, submodel) | extras_in(base)
+    return base if submodel is None else extract_submodel(base, submodel) | extras_in(base)
 
 
 def _train_at_once(assignment: Assignment, model: GlobalModel) -> TrainingActions:
-    result: ClientUpdate | BaseException | TooOld = yield Train(assignment, model)
+    result: ClientUpdate | BaseException | TooOld = yield TrainClient(assignment, model)
     return result
 
 
-def turn_of(
+def turn_actions(
     assignment: Assignment,
     train: Callable[[Assignment, GlobalModel], TrainingActions] | None = None,
 ) -> Actions:
     """Returns the actions of the turn that an assignment asks for. ``train``: how a simulated
-    device trains. Default: only the action ``Train``.
+    device trains. Default: only the action ``TrainClient``.
     """
     train = train or _train_at_once
     if assignment.kind == "initialise":
         if assignment.plan is None:
-            yield Report(
+            yield ReportFailure(
                 UserError("the turn asks for the weights of version 0, but has no plan"), 0
             )
             return
-        yield from _answer((yield Initialise(assignment, assignment.plan)), 0)
+        yield from _answer((yield InitialiseModel(assignment, assignment.plan)), 0)
         return
     model = yield from newest_model(assignment)
     if model is None:
@@ -224,7 +236,7 @@ def _answer(result: ClientUpdate | BaseException | None, base_version: int) -> A
         case ClientUpdate():
             yield Submit(result)
         case BaseException():
-            yield Report(result, base_version)
+            yield ReportFailure(result, base_version)
 
 
 def newest_model(
@@ -235,18 +247,18 @@ def newest_model(
 
     seen: a model that should not be trained any more.
     """
-    model: GlobalModel | None = yield Fetch(seen)
+    model: GlobalModel | None = yield AwaitModel(seen)
     while model is not None:
         match verdict(assignment, model):
             case "train":
                 return model
             case "drop":
                 return None
-        model = yield Fetch(seen=model)
+        model = yield AwaitModel(seen=model)
     return None
 
 
-def drive(turn: Actions, do: Callable[[Action], Any]) -> None:
+def drive_turn(turn: Actions, do: Callable[[Action], Any]) -> None:
     """Carry out the actions of a turn, one after the other. The caller waits until the turn has
     ended.
     """
@@ -270,8 +282,8 @@ def verdict(assignment: Assignment, model: GlobalModel | None) -> Verdict:
     """
     if model is None:
         return "wait"
-    mine = leadership(assignment.run)
-    newest = leadership(model.run)
+    mine = leader_sort_key(assignment.run)
+    newest = leader_sort_key(model.run)
     if mine != newest:
         return "drop" if mine < newest else "wait"
     if model.final:
@@ -289,7 +301,7 @@ def is_too_old(base: GlobalModel, run_id: str, version: int) -> bool:
     return beyond is not None and run_id == base.run.run_id and version - base.version > beyond
 
 
-def leadership(run: RunStamp) -> tuple[int, int]:
+def leader_sort_key(run: RunStamp) -> tuple[int, int]:
     """Returns a key that sorts messages by their leader. Messages of a newer leader have a
     higher key.
     """
@@ -297,7 +309,7 @@ def leadership(run: RunStamp) -> tuple[int, int]:
 
 
 def is_newer(model: GlobalModel, seen: GlobalModel | None) -> bool:
-    """Returns whether this model is newer than ``seen``. A model that answers ``Fetch(seen)`` must
-    be newer.
+    """Returns whether this model is newer than ``seen``. A model that answers ``AwaitModel(seen)``
+    must be newer.
     """
-    return seen is None or order(model.headers()) > order(seen.headers())
+    return seen is None or model_order(model.headers()) > model_order(seen.headers())

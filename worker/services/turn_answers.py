@@ -25,19 +25,19 @@ from fluffle.schemas import (
 )
 from fluffle.schemas.messages import metric_name, state_name
 from fluffle.schemas.secure_masks import masked_spec
-from fluffle.schemas.tensors import DTYPES, model_groups, not_finite, spec, without_received
+from fluffle.schemas.tensors import DTYPES, first_non_finite, model_groups, spec, without_received
 from fluffle.schemas.transforms import Draws
 from fluffle.schemas.weights.extras import HEAD_BYTES, MAX_MODELS, extras_in
 from fluffle.schemas.wire.field_types import MAX_METRIC, MAX_METRICS
 from fluffle.worker.services.client_state_store import ClientStates
 from fluffle.worker.services.masker import Mask, Masker
-from fluffle.worker.services.turn import Train
+from fluffle.worker.services.turn import TrainClient
 from fluffle.worker.training.interface import TrainingResult
-from fluffle.worker.training.seeds import Streams
+from fluffle.worker.training.seeds import RandomStreams
 
 
 def make_update(
-    step: Train,
+    step: TrainClient,
     trained: TrainingResult,
     state: Tensors | None,
     facts: Mapping[str, Any],
@@ -50,12 +50,12 @@ def make_update(
 
     facts: the facts that only the caller knows, such as ``worker``; see
     ``schemas.wire.update_facts``.
-    state, noise, mask: the arguments of ``outgoing``.
-    checked: the result of ``to_send``, if the caller has already found that it is finite.
+    state, noise, mask: the arguments of ``prepare_upload``.
+    checked: the result of ``update_tensors``, if the caller has already found that it is finite.
     Raises: UserError if the training diverged. No aggregator could use such an update.
     """
-    metrics = numbers(trained.metrics)
-    _check_converges(metrics, trained.tensors if checked is None else {})
+    metrics = sanitise_metrics(trained.metrics)
+    _check_finite(metrics, trained.tensors if checked is None else {})
     if extras := extras_in(trained.extra):
         _check_may_send(next(iter(extras)), trained, step.model)
     assignment = step.assignment
@@ -68,26 +68,26 @@ def make_update(
         base_version=step.base_version,
         sends=model.plan.sends,
         examples=trained.examples,
-        metrics=defined(metrics),
+        metrics=defined_metrics(metrics),
         train_s=trained.seconds,
         after=assignment.after,
         packed_submodel=assignment.packed_submodel,
-        tensors=to_send(step, trained) if checked is None else checked,
+        tensors=update_tensors(step, trained) if checked is None else checked,
         **facts_of_turn(step),
         **facts,
     )
-    update, memory = outgoing(update, model.plan, state, noise, mask)
+    update, memory = prepare_upload(update, model.plan, state, noise, mask)
     return update, trained.state | memory
 
 
-def facts_of_turn(step: Train) -> dict[str, Any]:
+def facts_of_turn(step: TrainClient) -> dict[str, Any]:
     """Returns the optional facts of an update that are known before its training."""
     asked = step.assignment.epochs or step.model.plan.training.epochs
     is_straggler = step.epochs not in (None, asked)
     return {"straggler_epochs": step.epochs} if is_straggler else {}
 
 
-def to_send(step: Train, trained: TrainingResult) -> Tensors:
+def update_tensors(step: TrainClient, trained: TrainingResult) -> Tensors:
     """Returns the tensors of an update, before the steps in the plan's ``[[update]]``."""
     base = step.base
     local = without_received(trained.tensors)
@@ -113,7 +113,7 @@ def _check_may_send(name: str, trained: TrainingResult, model: GlobalModel) -> N
         )
 
 
-def _check_converges(metrics: Mapping[str, float], tensors: Tensors) -> None:
+def _check_finite(metrics: Mapping[str, float], tensors: Tensors) -> None:
     """Check that the loss and all weights are finite.
 
     Other metrics may be undefined (0 / 0) on a client's data.
@@ -121,16 +121,16 @@ def _check_converges(metrics: Mapping[str, float], tensors: Tensors) -> None:
     advice = "try a smaller training.learning_rate, or look for NaN in the examples"
     if not math.isfinite(metrics.get("loss", 0.0)):
         raise UserError(f"the training diverged ({metrics}): {advice}")
-    if name := not_finite(tensors):
+    if name := first_non_finite(tensors):
         raise UserError(f"the training diverged ({name} is not finite): {advice}")
 
 
-def defined(metrics: Mapping[str, float]) -> dict[str, float]:
+def defined_metrics(metrics: Mapping[str, float]) -> dict[str, float]:
     """Returns the metrics that are defined on these examples."""
     return {name: value for name, value in metrics.items() if math.isfinite(value)}
 
 
-def numbers(metrics: Mapping[str, Any]) -> dict[str, float]:
+def sanitise_metrics(metrics: Mapping[str, Any]) -> dict[str, float]:
     """Returns the metrics in the form that messages need: each name on one line, and each value
     as a number, which may be infinite or NaN.
 
@@ -161,7 +161,7 @@ def _names_in_messages(texts: tuple[str, ...]) -> dict[str, str]:
     return distinct_names(texts, metric_name)
 
 
-def outgoing(
+def prepare_upload(
     update: ClientUpdate,
     plan: Plan,
     state: Tensors | None,
@@ -180,7 +180,7 @@ def outgoing(
     """
     memory: Tensors = {}
     if plan.update:
-        streams = Streams(plan.seed, update.client, update.turn, update.base_version)
+        streams = RandomStreams(plan.seed, update.client, update.turn, update.base_version)
         draws = Draws(streams.generator("rounding"), noise())
         tensors = update.tensors
         if plan.secure:  # float64: the model's dtype must not round the noise
@@ -192,7 +192,7 @@ def outgoing(
     return update, memory
 
 
-def load_state(states: ClientStates, step: Train) -> Tensors | None:
+def load_state(states: ClientStates, step: TrainClient) -> Tensors | None:
     """Returns the state that the client kept after its last turn. Returns None if clients keep
     no state, or if this worker does not have the client's state.
     """
@@ -202,7 +202,7 @@ def load_state(states: ClientStates, step: Train) -> Tensors | None:
     return states.load(assignment.run.run_id, assignment.client, assignment.after or "")
 
 
-def save_state(states: ClientStates, step: Train, kept: Tensors) -> None:
+def save_state(states: ClientStates, step: TrainClient, kept: Tensors) -> None:
     """Save the client's state after a training. Call this function before the update is sent."""
     if step.model.plan.keeps_state:
         assignment = step.assignment

@@ -1,9 +1,9 @@
-"""All runs of one worker share a turnstile, which limits how many turns train at the same time.
+"""All runs of one worker share a turn limiter, which limits how many turns train at the same time.
 
 The waiting run with the fewest active turns goes first. Among runs with equally few active turns,
 the run whose last turn began earliest goes first. So runs that always have waiting turns get the
-same number of turns. An idle run costs the other runs nothing. The turnstile divides turns fairly,
-but not the training time.
+same number of turns. An idle run costs the other runs nothing. The turn limiter divides turns
+fairly, but not the training time.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from contextlib import contextmanager
 _LOOK_UP_S = 0.5
 
 
-class Turnstile:
+class TurnLimiter:
     """Limits the number of turns that a worker trains at the same time, and divides the places
     fairly among runs.
     """

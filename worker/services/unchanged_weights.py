@@ -8,7 +8,7 @@ from functools import lru_cache
 import numpy as np
 
 from fluffle.schemas.messages import RunStamp
-from fluffle.worker.services.turn import Train
+from fluffle.worker.services.turn import TrainClient
 from fluffle.worker.training.interface import TrainingResult
 
 _log = logging.getLogger(__name__)
@@ -16,7 +16,7 @@ _log = logging.getLogger(__name__)
 _FIRST_VALUES = 16
 
 
-def why_unchanged(step: Train, trained: TrainingResult) -> str | None:
+def why_unchanged(step: TrainClient, trained: TrainingResult) -> str | None:
     """Returns the likely cause if the trainable weights equal their base."""
     base = step.base
     names = [name for name in trained.tensors if name.startswith("trainable/") and name in base]
@@ -36,7 +36,7 @@ def why_unchanged(step: Train, trained: TrainingResult) -> str | None:
     return "its gradients are 0, its steps were skipped, or its learning rate is too small."
 
 
-def warn_if_unchanged(step: Train, cause: str | None) -> None:
+def warn_if_unchanged(step: TrainClient, cause: str | None) -> None:
     """Log a result of ``why_unchanged`` once for each run. The user must see this process's log."""
     if cause:
         _warn_once(step.assignment.run, cause)

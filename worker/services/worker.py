@@ -24,9 +24,9 @@ from fluffle.broker import Closed, Envelope
 from fluffle.schemas import Event, GlobalModel, RunStamp
 from fluffle.schemas.messages import ModelNotice
 from fluffle.schemas.wire.headers import TRAINED_ON
-from fluffle.schemas.wire.stall_header import Stillness
+from fluffle.schemas.wire.stall_header import StallReport
 from fluffle.worker.engines.device_choice import device_in_use
-from fluffle.worker.services.model_receiver import models
+from fluffle.worker.services.model_receiver import iter_models
 from fluffle.worker.services.shutdown import Service
 from fluffle.worker.services.simulated_devices import describes_devices
 from fluffle.worker.services.slot import Slot, SlotContext
@@ -40,7 +40,7 @@ _SLOT_COPIES = 2
 _LOOK_S = 1.0
 
 
-def thread_of(
+def make_thread(
     name: str, work: Callable[[], object], failed: Callable[[BaseException], object]
 ) -> threading.Thread:
     """Returns a thread that is not started yet. If ``work`` raises an error, ``failed`` gets it."""
@@ -72,7 +72,7 @@ def _in_threads(
         errors.append(error)
         stop()
 
-    threads = [thread_of(name, function, failed) for name, function in work.items()]
+    threads = [make_thread(name, function, failed) for name, function in work.items()]
     for thread in threads:
         thread.start()
     try:
@@ -141,7 +141,7 @@ class WorkerService(Service):
     def _watch_models(self) -> None:
         """Report to the aggregator, and return when this worker's run has ended."""
         joined = None
-        for arrived in models(self._shared.port, self.worker_id, self._shutdown.told):
+        for arrived in iter_models(self._shared.port, self.worker_id, self._shutdown.told):
             if joined is not None:
                 self._report_work(joined)
             if arrived is None:
@@ -190,7 +190,11 @@ class WorkerService(Service):
                 self._emit(run, still=still, kind="training", client=client, slots=self._slots)
 
     def _emit(
-        self, run: RunStamp, device: str | None = None, still: Stillness | None = None, **about: Any
+        self,
+        run: RunStamp,
+        device: str | None = None,
+        still: StallReport | None = None,
+        **about: Any,
     ) -> None:
         device = device or device_in_use()
         self._announced_devices.add(device)

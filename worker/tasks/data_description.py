@@ -12,12 +12,12 @@ from fluffle.schemas.metadata.table_encoding import Encoding
 from fluffle.schemas.tables.columns import encoding_of, features_of, has_files
 from fluffle.worker.data.alignment import description_of
 from fluffle.worker.data.array_origins import owner_of
-from fluffle.worker.data.column_summaries import summarised
+from fluffle.worker.data.column_summaries import with_summaries
 from fluffle.worker.data.declared_classes import names_of
 from fluffle.worker.data.fingerprints import facts_of
 from fluffle.worker.data.nested_arrays import Examples, is_structured
 from fluffle.worker.data.reader_log import Reading
-from fluffle.worker.data.reading_context import reading
+from fluffle.worker.data.reading_context import reading_context
 from fluffle.worker.data.stored_readings import readings_of_run
 from fluffle.worker.tasks.earlier import check_order_of_classes
 from fluffle.worker.tasks.registry import load_task, users_code
@@ -72,7 +72,7 @@ def _facts_of_part(
     classes = names_of(task.classes) or own.classes or ()
     found: dict[str, Any] = {"columns": columns, "classes": classes, "units": own.units or ()}
     if own.columns and (own.gives(x) or own.gives(owner_of(x))):
-        summaries = summarised(own, x).summaries if part == "dataset" else {}
+        summaries = with_summaries(own, x).summaries if part == "dataset" else {}
         found |= {
             "encoding": own.encoding and own.encoding.with_classes(classes),
             "are_as_read": own.encoding is None and own.columns == columns,
@@ -88,7 +88,10 @@ def encoding_at_site(task: Task, part: str) -> Encoding | None:
 
     part: the method that returns examples here, such as "test".
     """
-    with suppress(Exception), reading(at_site=True):  # a model is saved without its data, too
+    with (
+        suppress(Exception),
+        reading_context(at_site=True),
+    ):  # a model is saved without its data, too
         return _facts_of_part(task, part, examples_of(task, part), []).table_encoding
     return None
 
@@ -100,10 +103,10 @@ def facts_without_sites(plan: Plan) -> ExampleFacts:
     if (columns := plan.task.columns) and has_files(columns):
         encoding = encoding_of(columns) if features_of(columns) else None
         return ExampleFacts(count=0, inputs="files", fingerprint="", encoding=encoding)
-    with reading(at_site=True), suppress(Exception):
+    with reading_context(at_site=True), suppress(Exception):
         task = load_task(plan)
         return _facts_of_part(task, "test", examples_of(task, "test"), [])
-    with reading(at_site=True, without_files=True):
+    with reading_context(at_site=True, without_files=True):
         own = load_task(plan, is_shared=False)  # a task keeps the rows that it has read
         with users_code(own):
             facts = _facts_of_part(own, "dataset", examples_of(own, "dataset"), [])

@@ -94,7 +94,7 @@ def own_arrays(tensors: Mapping[str, NDArray[Any]]) -> dict[str, NDArray[Any]]:
     return {own_name(name): own_array(name, tensor) for name, tensor in tensors.items()}
 
 
-def travelling(
+def arrays_to_tensors(
     weights: Mapping[str, Any], statistics: Collection[str] = (), source: str = "weights()"
 ) -> Tensors:
     """Returns copies of a model's arrays as tensors. Raises: UserError if an array cannot be sent.
@@ -114,7 +114,7 @@ def travelling(
     return tensors
 
 
-def readable(tensors: Tensors) -> dict[str, NDArray[Any]]:
+def to_user_arrays(tensors: Tensors) -> dict[str, NDArray[Any]]:
     """Returns the arrays for a user's file, each with its group and its own name."""
     return {
         f"{name.partition('/')[0]}/{own_name(name)}": own_array(name, tensor)
@@ -122,14 +122,14 @@ def readable(tensors: Tensors) -> dict[str, NDArray[Any]]:
     }
 
 
-def from_user(arrays: Mapping[str, Any], source: str) -> Tensors:
+def from_user_arrays(arrays: Mapping[str, Any], source: str) -> Tensors:
     """Returns the tensors for a model's arrays, which may have their own names, or those of
-    ``readable``, or those of messages.
+    ``to_user_arrays``, or those of messages.
     """
     if not all(str(name).startswith(("trainable/", "non_trainable/")) for name in arrays):
-        return travelling(arrays, source=source)
+        return arrays_to_tensors(arrays, source=source)
     tensors: Tensors = {}
-    for long_name, array in readable(copied_arrays(arrays, source)).items():
+    for long_name, array in to_user_arrays(copied_arrays(arrays, source)).items():
         group, _, key = long_name.partition("/")
         name = _name_of(group, key, array, source)
         tensors[name] = as_tensor(name, array)
@@ -182,7 +182,7 @@ def _from_torch(tensor: Any) -> Any:
     return tensor.numpy(force=True)
 
 
-def why_unfit(theirs: NDArray[Any] | None, ours: NDArray[Any], source: str) -> str:
+def why_incompatible(theirs: NDArray[Any] | None, ours: NDArray[Any], source: str) -> str:
     """Returns why a weight of a source, such as "the file", cannot replace the task's, or ""."""
     if theirs is None:
         return f"{source} does not contain this weight"

@@ -24,7 +24,7 @@ from numpy.typing import NDArray
 from fluffle.schemas import UserError
 from fluffle.schemas.metrics.client_spread import CLIENT, MEASURES, PERSONAL, spread
 from fluffle.worker.data.declared_classes import renumbered_owners
-from fluffle.worker.data.nested_arrays import are_measured, labels_of
+from fluffle.worker.data.nested_arrays import are_continuous, labels_of
 from fluffle.worker.data.reader_log import JOURNAL
 from fluffle.worker.tasks.task import Task, examples_of
 
@@ -72,7 +72,7 @@ class ByClient:
                 groups, weights = [test_indices], np.ones((len(clients), 1))
         else:
             whose = np.asarray(owners)[test_indices]
-            people = _people(task, clients)
+            people = _client_owners(task, clients)
             has_some = np.isin(people, whose)
             clients = clients[has_some]
             groups = [test_indices[whose == person] for person in people[has_some]]
@@ -96,7 +96,7 @@ class ByClient:
         the group is too small.
         """
         found: dict[str, float] = {}
-        for name, values in _weighted([*map(measure, self.groups)], self.weights).items():
+        for name, values in _weighted_means([*map(measure, self.groups)], self.weights).items():
             found |= spread(name, values, CLIENT)
         return found
 
@@ -109,7 +109,7 @@ class ByClient:
             each = zip(self.clients.tolist(), self.groups, measured, strict=True)
             return {client: {**one, "examples": len(own)} for client, own, one in each if one}
         can_be_measured = self.weights[:, [bool(one) for one in measured]].sum(axis=1) > 0
-        means = _weighted(measured, self.weights)
+        means = _weighted_means(measured, self.weights)
         return {
             client: {name: float(values[row]) for name, values in means.items()}
             for row, client in enumerate(self.clients[can_be_measured].tolist())
@@ -121,7 +121,7 @@ def has_own_tests(task: Task) -> bool:
     owners = task.test_owners()
     if owners is None:
         return False
-    people = _people(task, np.arange(task.clients))
+    people = _client_owners(task, np.arange(task.clients))
     return bool(np.isin(people, renumbered_owners(owners, task.owners())).any())
 
 
@@ -135,7 +135,7 @@ def client_names(task: Task) -> list[str]:
     return [names[person] if names else str(person) for person in people]
 
 
-def of_own_model(
+def personal_metrics(
     task: Task, test_indices: Indices, client: int, measure: Measure, exact: bool
 ) -> dict[str, float]:
     """Returns ``personal_accuracy`` and ``personal_loss`` of a client's own model; nothing if the
@@ -151,11 +151,11 @@ def of_own_model(
     if not exact:
         used = [(_sample(used, np.random.default_rng([task.seed, _STREAM, client])), 1.0)]
     shares = np.array([[weight for _, weight in used]])
-    means = _weighted([measure(group) for group, _ in used], shares)
+    means = _weighted_means([measure(group) for group, _ in used], shares)
     return {PERSONAL + name: float(values[0]) for name, values in means.items()}
 
 
-def _weighted(
+def _weighted_means(
     measured: list[Mapping[str, float]], weights: NDArray[np.float64]
 ) -> dict[str, NDArray[np.float64]]:
     """Returns each measure's weighted mean over the groups, for each client that can be measured.
@@ -186,7 +186,7 @@ def _sample(groups: list[tuple[Indices, float]], rng: np.random.Generator) -> In
     return np.sort(np.concatenate(parts))
 
 
-def _people(task: Task, clients: NDArray[np.integer]) -> NDArray[Any]:
+def _client_owners(task: Task, clients: NDArray[np.integer]) -> NDArray[Any]:
     """Returns, for each client, the owner of its data.
 
     An owner may have no example in ``dataset()``, for example after a split. Such an owner gets no
@@ -204,7 +204,7 @@ def _by_label(
         trained is None
         or tested is None
         or trained.dtype.kind not in "iubf"
-        or are_measured(trained)
+        or are_continuous(trained)
     ):
         raise UserError(
             "evaluation.by_client needs one label for each example. If there are no "

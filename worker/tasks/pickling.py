@@ -9,9 +9,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from fluffle.base.global_random import generator_of, library_of
-from fluffle.worker.data.batched_sources import are_batches, out_of_batches
+from fluffle.worker.data.batched_sources import are_batches, batches_to_arrays
 from fluffle.worker.keras_internals import compiled_with, layers_of
-from fluffle.worker.tasks.keras.clone import all_found, twin_of
+from fluffle.worker.tasks.keras.clone import copy_model, custom_objects_scope
 from fluffle.worker.tasks.task import Task
 
 if TYPE_CHECKING:
@@ -28,7 +28,7 @@ def reducer_for(task: Task) -> Callable[[Any], Any]:
         for part, examples in given.items():
             if value is examples and are_batches(value):
                 again = None if task.sorts_batches else lambda: value
-                return tuple, (out_of_batches(value, part, again),)
+                return tuple, (batches_to_arrays(value, part, again),)
         keras = sys.modules.get("keras")
         if keras is None:
             return NotImplemented
@@ -51,8 +51,8 @@ def _reduced_model(model: keras.Model) -> Any:
         for kind in kinds
         if not kind.__module__.startswith("keras.")
     }
-    twin = twin_of(model)  # its optimizer has no variables yet, which could be large
-    with all_found(twin) as by_name, tempfile.TemporaryDirectory() as folder:
+    twin = copy_model(model)  # its optimizer has no variables yet, which could be large
+    with custom_objects_scope(twin) as by_name, tempfile.TemporaryDirectory() as folder:
         file = Path(folder, "model.keras")
         twin.save(file)
         saved = file.read_bytes()

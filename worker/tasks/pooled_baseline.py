@@ -50,7 +50,7 @@ class PooledIndices:
 
 
 @contextmanager
-def pooled(task: Task) -> Iterator[None]:
+def pool_clients(task: Task) -> Iterator[None]:
     """Inside this context, every client has the examples of all clients. Raises: CannotPool, also
     at the end, if no training has asked for these examples.
 

@@ -23,9 +23,15 @@ from typing import NamedTuple
 
 import numpy as np
 
-from fluffle.base.errors import nearest
+from fluffle.base.errors import closest_name
 from fluffle.plugins import user_code
-from fluffle.plugins.registry import FOLDER, TASK, blamed, restored, source_of
+from fluffle.plugins.registry import (
+    FOLDER,
+    TASK,
+    explain_plugin_errors,
+    preserve_env_var,
+    source_of,
+)
 from fluffle.plugins.task_hash import is_in_file, task_files
 from fluffle.schemas import Plan, UserError
 from fluffle.schemas.metadata.column_mapping import TableMapping
@@ -35,7 +41,7 @@ from fluffle.worker.data.declared_classes import names_of
 from fluffle.worker.data.folds import Fold
 from fluffle.worker.data.nested_arrays import Examples
 from fluffle.worker.data.reader_log import JOURNAL
-from fluffle.worker.data.reading_context import assessed_client, reading
+from fluffle.worker.data.reading_context import assessed_client, reading_context
 from fluffle.worker.data.stored_readings import rules_in_use
 from fluffle.worker.datasets import Progress
 from fluffle.worker.tasks.array_task import ArrayTask
@@ -74,7 +80,7 @@ _LOCK = threading.Lock()
 
 
 class LocalTask(NamedTuple):
-    """What the user of this process has chosen. It holds until the next call of ``use``."""
+    """What the user of this process has chosen, until the next call of ``set_local_task``."""
 
     #: ``--task``, which replaces the task that a plan names.
     task: str | None = None
@@ -84,11 +90,11 @@ class LocalTask(NamedTuple):
 
 
 _local = LocalTask()
-#: Whether a run has used the users' modules since ``use`` or ``forget``.
+#: Whether a run has used the users' modules since ``set_local_task`` or ``unload_tasks``.
 _has_served = False
 
 
-def use(
+def set_local_task(
     task: str | None = None, data: Path | None = None, mapping: TableMapping | None = None
 ) -> None:
     """Set the ``LocalTask`` of this process.
@@ -102,7 +108,7 @@ def use(
     if data is None and (place := os.environ.get(DATA)):
         data = Path(place)
     if task is not None:
-        task_files(task, user_code.place_of(task, Path())[0])  # the bytes that are loaded now
+        task_files(task, user_code.locate_class(task, Path())[0])  # the bytes that are loaded now
         class_in_file(task)
     if data is not None and not data.exists():
         raise UserError(f"there is no data at {data}")
@@ -114,13 +120,13 @@ def use(
         _has_served = False
 
 
-def forget() -> None:
+def unload_tasks() -> None:
     """Drop all loaded tasks with their code and their data. Call this only between runs."""
     global _has_served
     with _LOCK:
         _load.cache_clear()
         _class_in_run.cache_clear()
-        folder = user_code.place_of(_local.task, Path())[0].parent if _local.task else None
+        folder = user_code.locate_class(_local.task, Path())[0].parent if _local.task else None
         user_code.forget_all(folder)
         _has_served = False
 
@@ -130,14 +136,15 @@ def data_at(place: Path | None) -> Iterator[None]:
     """Inside this context, a task from a file reads its data from ``place``, also in worker
     processes. The task reads the data again, because they may have changed.
 
-    place: a file or folder. None: as in ``use``. Raises: UserError if the place does not exist.
+    place: a file or folder. None: as in ``set_local_task``. Raises: UserError if the place does not
+    exist.
     """
     global _local
     before = _local
-    with restored(DATA):
+    with preserve_env_var(DATA):
         if place is not None:
             os.environ[DATA] = str(place.resolve())
-        use()
+        set_local_task()
         _load.cache_clear()
         try:
             yield
@@ -145,8 +152,8 @@ def data_at(place: Path | None) -> Iterator[None]:
             _local = before
 
 
-def in_use() -> LocalTask:
-    """Returns what ``use`` has set."""
+def get_local_task() -> LocalTask:
+    """Returns what ``set_local_task`` has set."""
     return _local
 
 
@@ -169,7 +176,7 @@ def open_data(plan: Plan) -> Task:
             f"the task of this run, {plan.task.name}, has its own data, but a site must train on "
             "the site's data. Start the site with a task file: --task FILE.py:Class"
         )
-    with reading(among_sites=True):
+    with reading_context(among_sites=True):
         task = load_task(plan)
         if plan.task.columns or plan.task.folds:  # notice a task that ignores them
             with users_code(task):
@@ -179,11 +186,11 @@ def open_data(plan: Plan) -> Task:
         with users_code(task):
             here = examples_of(task, "dataset")
             examples_of(task, "test")
-    _say_which_classes(task, here)
+    _log_classes(task, here)
     return task
 
 
-def _say_which_classes(task: Task, here: Examples) -> None:
+def _log_classes(task: Task, here: Examples) -> None:
     """Log the classes of a site's data, so that the user notices missing or other classes."""
     y = here.y
     if task.loss != "sparse_categorical_crossentropy" or getattr(y, "ndim", 0) != 1:
@@ -293,7 +300,7 @@ def task_class(name: str, code: Path | None = None) -> type[Task]:
         return class_in_file(_local.task)
     if (found := TASK.find(name, code)) is None:
         check_name(name)
-    return _checked(found, *source_of(name))
+    return _check_task_class(found, *source_of(name))
 
 
 def class_in_file(place: str) -> type[Task]:
@@ -302,10 +309,10 @@ def class_in_file(place: str) -> type[Task]:
     if not colon or not file.endswith(".py"):
         raise UserError(f"the task {place} must have the form my_task.py:MyTask")
     path = Path(file).resolve()
-    return _checked(TASK.load(f"{path.name}:{name}", path.parent), name, str(path))
+    return _check_task_class(TASK.load(f"{path.name}:{name}", path.parent), name, str(path))
 
 
-def _checked(found: object, name: str, where: str) -> type[Task]:
+def _check_task_class(found: object, name: str, where: str) -> type[Task]:
     """Returns this class. Raises: UserError if it is not a task, or lacks a method."""
     if not (isinstance(found, type) and issubclass(found, Task)):
         raise UserError(f"{where} has no class {name} that inherits from fluffle.Task")
@@ -320,7 +327,7 @@ def check_name(name: str) -> None:
     known = sorted(TASK.names())
     if user_code.is_custom(name) or name in known:
         return
-    close = nearest(name, known)
+    close = closest_name(name, known)
     raise UserError(
         f"there is no task {name!r}: use one of {', '.join(known)}, or a file of your "
         "own, as my_task.py:MyTask" + (f". Did you mean {close}?" if close else "")
@@ -332,7 +339,11 @@ def users_code(task: Task | type[Task]) -> Iterator[None]:
     """Inside this context, an error becomes a UserError that names its place in the task's code."""
     kind = task if isinstance(task, type) else type(task)
     try:
-        with nullcontext() if kind in TASKS.values() else blamed("the task failed", kind):
+        with (
+            nullcontext()
+            if kind in TASKS.values()
+            else explain_plugin_errors("the task failed", kind)
+        ):
             yield
     except UserError as error:
         if "units=0" not in str(error):

@@ -20,16 +20,17 @@ from fluffle.schemas import UserError
 from fluffle.schemas.metadata.column_mapping import TableMapping
 from fluffle.schemas.tables.columns import Columns
 from fluffle.schemas.tables.task_and_partition import PartitionTable, TaskTable
-from fluffle.worker.data.alignment import aligned, description_of, has_names
-from fluffle.worker.data.batched_sources import are_batches, batched, out_of_batches
-from fluffle.worker.data.client_data import ClientData, one_for_each
+from fluffle.schemas.wire.field_types import is_site
+from fluffle.worker.data.alignment import align_examples, description_of, has_names
+from fluffle.worker.data.batched_sources import are_batches, batched, batches_to_arrays
+from fluffle.worker.data.client_data import ClientData, per_example_array
 from fluffle.worker.data.declared_classes import names_of
-from fluffle.worker.data.description import described
+from fluffle.worker.data.description import with_description
 from fluffle.worker.data.folds import Fold
-from fluffle.worker.data.nested_arrays import Examples, count_of, leaves, mapped
-from fluffle.worker.data.partitions import noisy, partition, tell_of_others
+from fluffle.worker.data.nested_arrays import Examples, count_examples, leaves, map_structure
+from fluffle.worker.data.partitions import add_feature_noise, log_unused_owners, partition
 from fluffle.worker.data.reader_log import JOURNAL
-from fluffle.worker.data.spellings import are_numbers, places_among
+from fluffle.worker.data.spellings import are_numbers, category_indices
 from fluffle.worker.data.splits import validation_examples
 from fluffle.worker.datasets import Progress
 from fluffle.worker.tasks.usable_client import first_usable_client
@@ -242,7 +243,7 @@ class Task(ABC):
         Raises:
             ValueError: If there is no client with this number.
         """
-        if not client.isdecimal():
+        if is_site(client):
             return self._all
         if int(client) >= self.clients:
             raise ValueError(f"there is no client {client!r}. Clients are 0 to {self.clients - 1}.")
@@ -269,7 +270,7 @@ class Task(ABC):
         """
         found = self.validation()
         if found is not None:
-            count = count_of(examples_of(self, "validation").y)
+            count = count_examples(examples_of(self, "validation").y)
             return "validation", np.arange(count, dtype=np.int32)
         chosen = self._of_clients(self._held_out)
         return ("dataset", chosen) if len(chosen) else None
@@ -289,7 +290,7 @@ class Task(ABC):
         if not (self.validation_share and deals) or self.validation() is not None:
             return np.zeros(0, np.int32)
         owners = self.owners() if self.partition.kind == "natural" else None
-        training = _given(self, "dataset")
+        training = _cached_examples(self, "dataset")
         return validation_examples(
             training.y,
             description_of(training),
@@ -329,24 +330,26 @@ class Task(ABC):
 
     @cached_property
     def _all(self) -> NDArray[np.int32]:
-        return np.arange(count_of(_given(self, "dataset").y), dtype=np.int32)
+        return np.arange(count_examples(_cached_examples(self, "dataset").y), dtype=np.int32)
 
     @cached_property
     def _noisy(self) -> Nested:
         parts = [self.client_indices(str(client)) for client in range(self.clients)]
-        return noisy(_given(self, "dataset").x, parts, self.partition.noise or 0.0, self.seed)
+        return add_feature_noise(
+            _cached_examples(self, "dataset").x, parts, self.partition.noise or 0.0, self.seed
+        )
 
     @cached_property
     def _partition(self) -> list[NDArray[np.int32]]:
-        y = _given(self, "dataset").y
+        y = _cached_examples(self, "dataset").y
         owners = self.owners()
         if self.partition.kind == "natural" and owners is not None:
             self._fluffle_fold.check_all_train(owners, self.clients)
-            tell_of_others(owners, self.clients)
+            log_unused_owners(owners, self.clients)
         if not len(self._held_out):
             return partition(self.partition, y, self.clients, self.seed, owners, self.code_dir)
         rest = np.delete(self._all, self._held_out)
-        y = mapped(lambda array: np.asarray(array)[rest], y)
+        y = map_structure(lambda array: np.asarray(array)[rest], y)
         owners = None if owners is None else np.asarray(owners)[rest]
         dealt = partition(self.partition, y, self.clients, self.seed, owners, self.code_dir)
         return [rest[part] for part in dealt]
@@ -402,7 +405,7 @@ class StreamedTask(Task):
 
     def client_indices(self, client: str) -> NDArray[np.int32]:
         """Returns an empty array, since a stream has no indices. Raises: ValueError."""
-        if client.isdecimal() and int(client) >= self.clients:
+        if not is_site(client) and int(client) >= self.clients:
             raise ValueError(f"there is no client {client!r}. Clients are 0 to {self.clients - 1}.")
         return np.zeros(0, np.int32)
 
@@ -410,13 +413,15 @@ class StreamedTask(Task):
 def _as_declared(task: Task, part: str, given: Examples) -> Examples:
     """Returns the examples with the task's classes and columns."""
     if part == "dataset" and task._fluffle_groups is not None:
-        groups = one_for_each(task._fluffle_groups, count_of(given.y), "groups")
-        given = described(*given, replace(description_of(given), groups=groups))
+        groups = per_example_array(task._fluffle_groups, count_examples(given.y), "groups")
+        given = with_description(*given, replace(description_of(given), groups=groups))
     training = Examples(None, None)
     # Sites must declare their classes, and do not take them from the training data.
     if part != "dataset" and task.clients and has_names(given):
         training = _training(task, part)
-    return aligned(given, training, names_of(task.columns), names_of(task.classes), f"{part}()")
+    return align_examples(
+        given, training, names_of(task.columns), names_of(task.classes), f"{part}()"
+    )
 
 
 def _training(task: Task, part: str) -> Examples:
@@ -424,7 +429,7 @@ def _training(task: Task, part: str) -> Examples:
     process cannot read the training examples, the inputs and the targets are None.
     """
     try:
-        return _given(task, "dataset")
+        return _cached_examples(task, "dataset")
     except Exception as error:  # whoever trains gets this error
         log.warning(
             "dataset() failed, so the classes and columns of %s() are not compared with the "
@@ -443,14 +448,14 @@ def examples_of(task: Task, part: str) -> Examples:
 
     part: the name of the method. Raises: UserError if the method did not return examples.
     """
-    found = _given(task, part)
+    found = _cached_examples(task, part)
     has_noise = part == "dataset" and task.partition.noise
-    return described(task._noisy, found.y, description_of(found)) if has_noise else found
+    return with_description(task._noisy, found.y, description_of(found)) if has_noise else found
 
 
 def classes_of(task: Task) -> tuple[str, ...]:
     """Returns the names of the task's classes in order; () if they have none."""
-    return names_of(task.classes) or description_of(_given(task, "test")).classes or ()
+    return names_of(task.classes) or description_of(_cached_examples(task, "test")).classes or ()
 
 
 def positive_of(task: Task) -> int | None:
@@ -459,7 +464,7 @@ def positive_of(task: Task) -> int | None:
     if positive is None:
         return None
     classes = classes_of(task)
-    if (place := places_among([str(positive)], classes)[0]) is not None:
+    if (place := category_indices([str(positive)], classes)[0]) is not None:
         return place
     if isinstance(positive, bool) and not classes:
         return int(positive)
@@ -469,15 +474,15 @@ def positive_of(task: Task) -> int | None:
     raise UserError(f"task.positive = {positive!r} is none of the classes: {known}")
 
 
-def _given(task: Task, part: str) -> Examples:
+def _cached_examples(task: Task, part: str) -> Examples:
     """Returns the examples, which are read only once, since a second reading may differ."""
     if part not in task._read:
-        found = task._read.setdefault(part, _asked(task, part))
+        found = task._read.setdefault(part, _read_examples(task, part))
         JOURNAL.log_lines(description_of(found))
     return task._read[part]
 
 
-def _asked(task: Task, part: str) -> Examples:
+def _read_examples(task: Task, part: str) -> Examples:
     found: Any = task._returned(part)
     if part == "dataset" and task._fluffle_columns and not task._fluffle_has_read_table:
         raise UserError(
@@ -493,8 +498,8 @@ def _asked(task: Task, part: str) -> Examples:
     if are_batches(found):
         _check_order(task, part, found)
         again = None if task.sorts_batches else getattr(task, part)
-        found = out_of_batches(found, f"{part}()", again)
-    if _is_both(found):
+        found = batches_to_arrays(found, f"{part}()", again)
+    if _is_train_test_pair(found):
         raise UserError(
             f"{part}() returned training and test examples. Return the training examples (x, y) "
             "from dataset(), and the test examples from test()."
@@ -540,7 +545,7 @@ def _check_order(task: Task, part: str, found: Any) -> None:
             )
 
 
-def _is_both(found: object) -> bool:
+def _is_train_test_pair(found: object) -> bool:
     """Returns whether this is ((x, y), (x, y)), the format of ``keras.datasets``."""
     pairs = found if isinstance(found, tuple) and len(found) == 2 else ((),)
     if not all(isinstance(pair, tuple) and len(pair) == 2 for pair in pairs):

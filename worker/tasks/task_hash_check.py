@@ -7,9 +7,9 @@ from pathlib import Path
 
 from fluffle.base.errors import printable
 from fluffle.plugins.code_files import code_sha256
-from fluffle.plugins.normalised_code import plain_files
+from fluffle.plugins.normalised_code import normalise_files
 from fluffle.plugins.task_hash import is_in_file, task_files
-from fluffle.plugins.user_code import place_of
+from fluffle.plugins.user_code import locate_class
 from fluffle.schemas import UserError
 from fluffle.schemas.wire.task_headers import RunTask
 
@@ -28,12 +28,12 @@ def check_same_task(name: str, run: RunTask, local: str) -> None:
 
     name: the task's name in the run. local: this machine's task, as ``PATH/FILE.py:Class``.
     """
-    file, kind = place_of(local, Path())
+    file, kind = locate_class(local, Path())
     files = task_files(name, file)
     if run.sha256 is None or not files:
         return  # loading the task reports a missing file
     sha256 = code_sha256(files)
-    is_same = run.sha256 in ("", sha256) or run.plain_sha256 == code_sha256(plain_files(files))
+    is_same = run.sha256 in ("", sha256) or run.plain_sha256 == code_sha256(normalise_files(files))
     if kind == name.rpartition(":")[2] and is_same:
         return
     wanted = f" (hash {run.sha256[:SHORT]})" if run.sha256 else ""

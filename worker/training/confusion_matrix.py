@@ -9,8 +9,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fluffle.schemas import Plan
-from fluffle.worker.data.nested_arrays import labels_of, mapped
-from fluffle.worker.tasks.keras.clone import batch_of
+from fluffle.worker.data.nested_arrays import labels_of, map_structure
+from fluffle.worker.tasks.keras.clone import fixed_batch_size
 from fluffle.worker.tasks.registry import load_task
 from fluffle.worker.tasks.task import Task, examples_of
 from fluffle.worker.training.model_trainer import batches_of, test_indices
@@ -24,12 +24,12 @@ MAX_CLASSES = 100
 
 
 def confusion(model: keras.Model, plan: Plan) -> NDArray[np.int64] | None:
-    """Returns the result of ``counted`` for the test examples. Returns None if the task is not a
-    classification with one class for each example, or if the model's batch size is fixed.
+    """Returns the result of ``confusion_counts`` for the test examples. Returns None if the task is
+    not a classification with one class for each example, or if the model's batch size is fixed.
     """
     task = load_task(plan)
     true = labels_of(examples_of(task, "test").y)
-    if batch_of(model) is not None or true is None or true.dtype.kind not in "iu":
+    if fixed_batch_size(model) is not None or true is None or true.dtype.kind not in "iu":
         return None
     indices = test_indices(plan, task)
     first = _outputs(model, task, indices[:1])
@@ -38,10 +38,10 @@ def confusion(model: keras.Model, plan: Plan) -> NDArray[np.int64] | None:
         return None
     parts = batches_of(indices)
     outputs = np.concatenate([np.asarray(_outputs(model, task, part)) for part in parts])
-    return counted(true[indices], np.argmax(outputs, axis=1), shape[1])
+    return confusion_counts(true[indices], np.argmax(outputs, axis=1), shape[1])
 
 
-def counted(
+def confusion_counts(
     true: NDArray[Any], predicted: NDArray[Any], classes: int, ignored: int = -1
 ) -> NDArray[np.int64] | None:
     """Returns how often each class was predicted for the examples of each true class, shape
@@ -60,5 +60,5 @@ def counted(
 
 
 def _outputs(model: keras.Model, task: Task, indices: NDArray[np.int32]) -> Nested:
-    x = mapped(partial(np.take, indices=indices, axis=0), examples_of(task, "test").x)
+    x = map_structure(partial(np.take, indices=indices, axis=0), examples_of(task, "test").x)
     return model(task.preprocess(x), training=False)

@@ -12,7 +12,7 @@ from numpy.typing import NDArray
 from fluffle.schemas import Tensors
 from fluffle.schemas.submodel import Submodel
 from fluffle.worker.metrics.predictions import Array
-from fluffle.worker.training.seeds import Streams
+from fluffle.worker.training.seeds import RandomStreams
 
 #: A function that returns a client's state after its newest training. Before the client's first
 #: training, the state is empty. None: the state is lost.
@@ -40,10 +40,10 @@ class Job:
     #: The only weights that the client has received, if not the whole model.
     submodel: Submodel | None = None
 
-    def streams(self, seed: int) -> Streams:
+    def streams(self, seed: int) -> RandomStreams:
         """Returns the training's random numbers in a run with this seed."""
         seed = seed if self.own_seed is None else self.own_seed
-        return Streams(seed, self.client, self.turn, self.version)
+        return RandomStreams(seed, self.client, self.turn, self.version)
 
 
 @dataclass(slots=True)

@@ -19,7 +19,9 @@ class TrainingStopped(Exception):
 
 
 @contextmanager
-def watched(stop: Callable[[], bool], strike: Callable[[], object]) -> Iterator[threading.Event]:
+def poll_for_stop(
+    stop: Callable[[], bool], strike: Callable[[], object]
+) -> Iterator[threading.Event]:
     """Inside this context, a thread regularly calls the function ``stop``. As soon as ``stop``
     returns True, the thread sets the event, calls ``strike`` once and ends.
     """

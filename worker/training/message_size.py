@@ -15,7 +15,9 @@ from fluffle.schemas.tensors import DTYPES, Spec
 _TABLE = 128
 
 
-def check_fits(sent: Spec, paths: Callable[[], Mapping[str, str]] = dict, copies: int = 1) -> None:
+def check_message_size(
+    sent: Spec, paths: Callable[[], Mapping[str, str]] = dict, copies: int = 1
+) -> None:
     """Check that a model is not too large for a message.
 
     sent: the tensors in the message. paths: returns the names that users know, if ``sent`` has

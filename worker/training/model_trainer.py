@@ -24,11 +24,11 @@ from fluffle.schemas.metrics.client_spread import MEASURES
 from fluffle.schemas.tables.algorithms import ALGORITHMS
 from fluffle.schemas.tensors import Array
 from fluffle.schemas.weights.extras import checked_extras, extras_in
-from fluffle.schemas.wire.field_types import MAX_METRICS
+from fluffle.schemas.wire.field_types import MAX_METRICS, is_site
 from fluffle.worker.checks.missing_values import check_finite
-from fluffle.worker.data.nested_arrays import count_of, labels_of
-from fluffle.worker.metrics.binary_scores import Scores
-from fluffle.worker.tasks.per_client_metrics import ByClient, Indices, of_own_model
+from fluffle.worker.data.nested_arrays import count_examples, labels_of
+from fluffle.worker.metrics.binary_scores import ScoreCollector
+from fluffle.worker.tasks.per_client_metrics import ByClient, Indices, personal_metrics
 from fluffle.worker.tasks.registry import load_task
 from fluffle.worker.tasks.task import Task, examples_of
 from fluffle.worker.training.algorithms.base import After, Given, OfBatch, Turn, TurnOf, check_names
@@ -36,7 +36,7 @@ from fluffle.worker.training.algorithms.registry import algorithm_of, algorithms
 from fluffle.worker.training.interface import ALL, Job, Scope, TrainingResult
 from fluffle.worker.training.phases import Stage, stages_of
 from fluffle.worker.training.seeds import Purpose
-from fluffle.worker.training.weight_selection import Travel
+from fluffle.worker.training.weight_selection import WeightSelection
 from fluffle.worker.type_aliases import Variable
 
 _log = logging.getLogger(__name__)
@@ -55,7 +55,7 @@ class ModelTrainer(ABC):
     #: The model's trainable weights.
     _parameters: list[Variable]
     #: The groups of the model's weights. None: all weights are sent.
-    _travel: Travel | None = None
+    _travel: WeightSelection | None = None
     #: The only batch size that the model accepts, or None if the model accepts any batch size.
     _whole: int | None = None
 
@@ -82,7 +82,7 @@ class ModelTrainer(ABC):
         return self._measure(weights, part, indices)
 
     @abstractmethod
-    def _collect(self, weights: Any, scores: Scores) -> None:
+    def _collect(self, weights: Any, scores: ScoreCollector) -> None:
         """Add the model's outputs for the test examples to ``scores``."""
 
     @abstractmethod
@@ -110,18 +110,20 @@ class ModelTrainer(ABC):
         tested = self._test_indices if scope.test_indices is None else scope.test_indices
         metrics: dict[str, float] = {}
         if scope.test or part is None:
-            metrics = self._found(whole, "test", tested)
+            metrics = self._measure_or_raise(whole, "test", tested)
             if not scope.at_site and self._by_client is not None:
-                metrics |= self._by_client.measure(lambda mine: self._seen(whole, "test", mine))
+                metrics |= self._by_client.measure(
+                    lambda mine: self._measure_or_skip(whole, "test", mine)
+                )
         if part is None:
             return metrics, len(tested)
-        found = self._found(whole, *part)
+        found = self._measure_or_raise(whole, *part)
         count = len(tested if metrics else part[1])
         return metrics | {f"{VALIDATION}{name}": value for name, value in found.items()}, count
 
     def scores(self, weights: Tensors, scope: Scope) -> tuple[Array, Array]:
         """As ``ScoringTrainer.scores``."""
-        scores = Scores()
+        scores = ScoreCollector()
         self._collect(self._checked(self._whole_of(weights, scope.state)), scores)
         return scores.arrays()
 
@@ -137,18 +139,18 @@ class ModelTrainer(ABC):
         def measure(indices: Indices) -> dict[str, float]:
             if clients.have_own_examples:
                 with suppress(UserError):  # a metric may need classes that this client lacks
-                    return self._all_of(whole, "test", indices)
-            return self._seen(whole, "test", indices)
+                    return self._measure_all_or_skip(whole, "test", indices)
+            return self._measure_or_skip(whole, "test", indices)
 
         return clients.of_each(measure)
 
-    def _all_of(self, whole: Any, part: str, indices: Indices) -> dict[str, float]:
-        """Like ``_seen``, for ``_measure_all``."""
+    def _measure_all_or_skip(self, whole: Any, part: str, indices: Indices) -> dict[str, float]:
+        """Like ``_measure_or_skip``, for ``_measure_all``."""
         fills_batch = len(indices) >= (self._whole or 1)
         return self._measure_all(whole, part, indices) if fills_batch else {}
 
-    def _found(self, whole: Any, part: str, indices: Indices) -> dict[str, float]:
-        metrics = self._all_of(whole, part, indices)
+    def _measure_or_raise(self, whole: Any, part: str, indices: Indices) -> dict[str, float]:
+        metrics = self._measure_all_or_skip(whole, part, indices)
         if not metrics and self._whole is None:
             raise UserError(f"{part}(): the loss ignores every target of the evaluated examples")
         if not metrics:
@@ -160,7 +162,7 @@ class ModelTrainer(ABC):
         self._check_inputs(part, indices, metrics)
         return metrics
 
-    def _seen(self, weights: Any, part: str, indices: Indices) -> dict[str, float]:
+    def _measure_or_skip(self, weights: Any, part: str, indices: Indices) -> dict[str, float]:
         """Returns the result of ``_measure``, or no metrics if the examples do not fill a batch of
         fixed size.
         """
@@ -345,17 +347,17 @@ class ModelTrainer(ABC):
         data. Returns none for a site, if the client has no own model, or if the ``others`` leave no
         room in a message.
         """
-        if after.classify and not client.isdecimal():
+        if after.classify and is_site(client):
             raise UserError("a site does not measure with After(classify=…). Remove classify.")
-        if not (client.isdecimal() and whole) or others + len(MEASURES) > MAX_METRICS:
+        if is_site(client) or not whole or others + len(MEASURES) > MAX_METRICS:
             return {}
-        measure = partial(self._seen, self._checked(whole), "test")
+        measure = partial(self._measure_or_skip, self._checked(whole), "test")
         if after.classify:
-            measure = partial(self._classified, after.classify, whole)
+            measure = partial(self._classifier_accuracy, after.classify, whole)
         exact = bool(self.plan.evaluation.by_client)
-        return of_own_model(self.task, self._test_indices, int(client), measure, exact)
+        return personal_metrics(self.task, self._test_indices, int(client), measure, exact)
 
-    def _classified(
+    def _classifier_accuracy(
         self, classify: Callable[[Any, Any], Any], whole: Tensors, indices: Indices
     ) -> dict[str, float]:
         """Returns the accuracy of an algorithm's predictions on these test examples."""
@@ -421,7 +423,7 @@ def batches_of(
 
 def test_indices(plan: Plan, task: Task) -> Indices:
     """Returns the indices of the test examples that evaluations use."""
-    total = count_of(examples_of(task, "test").y)
+    total = count_examples(examples_of(task, "test").y)
     wanted = min(plan.evaluation.examples or total, total)
     chosen = np.random.default_rng(plan.seed).permutation(total)[:wanted]
     return np.sort(chosen).astype(np.int32)

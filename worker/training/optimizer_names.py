@@ -6,7 +6,7 @@ import inspect
 from collections.abc import Collection
 from typing import Any
 
-from fluffle.base.errors import nearest
+from fluffle.base.errors import closest_name
 from fluffle.schemas import UserError
 
 #: Base classes and wrappers, and one that computes the loss itself.
@@ -24,7 +24,7 @@ def optimizer_class(name: str, module: Any, title: str) -> Any:
     for spelled, kind in known.items():
         if spelled.lower() == name.lower():
             return kind
-    meant = f". Did you mean {near}?" if (near := nearest(name, known)) else ""
+    meant = f". Did you mean {near}?" if (near := closest_name(name, known)) else ""
     raise UserError(
         f"training.optimizer = {name!r} must be sgd, adam, or another optimizer of {title}: "
         f"{', '.join(sorted(known))}{meant}"
@@ -35,7 +35,7 @@ def check_parameters(given: Collection[str], taken: Collection[str], optimizer: 
     """Raises: UserError if the optimizer does not take one of the given parameters."""
     for name in given:
         if name not in taken:
-            meant = f"did you mean {near}? " if (near := nearest(name, taken)) else ""
+            meant = f"did you mean {near}? " if (near := closest_name(name, taken)) else ""
             raise UserError(
                 f"training.optimizer_parameters.{name}: {meant}{optimizer} takes "
                 f"{', '.join(taken)}, and no_decay"

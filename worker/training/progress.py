@@ -1,7 +1,8 @@
 """Lets a thread show other threads that its work moves.
 
-A site or a slot gives its thread a ``Pulse``. The engines count their steps with ``counting``.
-In a thread without a pulse, as under the virtual clock, nobody reads these counts.
+A site or a slot gives its thread a ``WorkProgress``. The engines count their steps with
+``count_steps``.
+In a thread without one, as under the virtual clock, nobody reads these counts.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from fluffle.base.user_frames import own_places
 T = TypeVar("T")
 
 
-class Stretch(Enum):
+class WorkPhase(Enum):
     """A part of a client's work. The value completes the words "while it"."""
 
     HUB = "fetches models of the hub"
@@ -34,7 +35,7 @@ class Stretch(Enum):
     @property
     def is_transfer(self) -> bool:
         """Whether this part waits for the broker, and not for a computation."""
-        return self in (Stretch.DOWNLOAD, Stretch.UPLOAD)
+        return self in (WorkPhase.DOWNLOAD, WorkPhase.UPLOAD)
 
 
 class Steps:
@@ -60,13 +61,13 @@ Counter = Callable[[], int | None]
 C = TypeVar("C", bound=Counter)
 
 
-class Pulse:
+class WorkProgress:
     """Where the work of one thread stands. Only this thread changes the object."""
 
     def __init__(self) -> None:
         #: Returns the lines of the user's code at which the work stands. For any thread.
         self.places: Callable[[], list[list[str]]] = partial(own_places, threading.get_ident())
-        self.stretch = Stretch.LOADING
+        self.phase = WorkPhase.LOADING
         #: Grows with all progress other than steps and bytes.
         self.beats = 0
         #: None outside a loop whose steps are counted.
@@ -75,94 +76,94 @@ class Pulse:
 
 
 class _ThisThread(threading.local):
-    pulse: Pulse | None = None
+    progress: WorkProgress | None = None
 
 
 _this_thread = _ThisThread()
 
 
 @contextmanager
-def beating() -> Iterator[Pulse]:
-    """Inside this context, this thread has a new pulse."""
-    before = _this_thread.pulse
-    pulse = _this_thread.pulse = Pulse()
+def track_progress() -> Iterator[WorkProgress]:
+    """Inside this context, this thread has a new ``WorkProgress``."""
+    before = _this_thread.progress
+    progress = _this_thread.progress = WorkProgress()
     try:
-        yield pulse
+        yield progress
     finally:
-        _this_thread.pulse = before
+        _this_thread.progress = before
 
 
 def is_watched() -> bool:
-    """Returns whether this thread has a pulse."""
-    return _this_thread.pulse is not None
+    """Returns whether this thread has a ``WorkProgress``."""
+    return _this_thread.progress is not None
 
 
 def beat() -> None:
     """Note that this thread's work has moved."""
-    if pulse := _this_thread.pulse:
-        pulse.beats += 1
+    if progress := _this_thread.progress:
+        progress.beats += 1
 
 
-def begin(stretch: Stretch) -> None:
+def begin_phase(phase: WorkPhase) -> None:
     """Note that the next part of this thread's work begins."""
-    if pulse := _this_thread.pulse:
-        pulse.stretch = stretch
-        pulse.has_trained |= stretch is Stretch.TRAINING
-        pulse.beats += 1
+    if progress := _this_thread.progress:
+        progress.phase = phase
+        progress.has_trained |= phase is WorkPhase.TRAINING
+        progress.beats += 1
 
 
 @contextmanager
-def counting(counter: C) -> Iterator[C]:
+def count_steps(counter: C) -> Iterator[C]:
     """Use this context around a loop of steps. Leave out what may take much longer than a step."""
-    pulse = _this_thread.pulse or Pulse()
-    before = pulse.counter
-    pulse.counter = counter
-    pulse.beats += 1
+    progress = _this_thread.progress or WorkProgress()
+    before = progress.counter
+    progress.counter = counter
+    progress.beats += 1
     try:
         yield counter
     finally:
-        pulse.counter = before
-        pulse.beats += 1
+        progress.counter = before
+        progress.beats += 1
 
 
 @contextmanager
-def meanwhile(stretch: Stretch) -> Iterator[None]:
+def meanwhile(phase: WorkPhase) -> Iterator[None]:
     """Use this context around a part of the work that interrupts another part."""
-    before = (_this_thread.pulse or Pulse()).stretch
-    begin(stretch)
+    before = (_this_thread.progress or WorkProgress()).phase
+    begin_phase(phase)
     try:
         yield
     finally:
-        begin(before)
+        begin_phase(before)
 
 
-class Mirror:
-    """Gives this thread's pulse the values of a pulse in another process."""
+class RemoteProgress:
+    """Shows the progress of another process as that of this thread."""
 
-    def __init__(self, pulse: Pulse) -> None:
-        self._pulse = pulse
+    def __init__(self, progress: WorkProgress) -> None:
+        self._progress = progress
         self._beats: int | None = None
         self._loop = 0
         self._step: int | None = 0
 
     def show(self, beats: int, loop: int, step: int | None, places: list[list[str]]) -> None:
-        """loop: identifies the other pulse's counter; 0 if it has none."""
+        """loop: identifies the other process's counter; 0 if it has none."""
         self._step = step
-        self._pulse.places = lambda: places
-        self._pulse.beats += self._beats not in (None, beats)
+        self._progress.places = lambda: places
+        self._progress.beats += self._beats not in (None, beats)
         self._beats = beats
         if loop != self._loop:
             self._loop = loop
-            self._pulse.counter = (lambda: self._step) if loop else None
+            self._progress.counter = (lambda: self._step) if loop else None
 
 
 @contextmanager
-def mirroring() -> Iterator[Mirror]:
+def mirroring() -> Iterator[RemoteProgress]:
     """Use this context while this thread waits for the work of another process."""
-    pulse = _this_thread.pulse or Pulse()
-    before = pulse.places, pulse.counter
+    progress = _this_thread.progress or WorkProgress()
+    before = progress.places, progress.counter
     try:
-        yield Mirror(pulse)
+        yield RemoteProgress(progress)
     finally:
-        pulse.places, pulse.counter = before
-        pulse.beats += 1
+        progress.places, progress.counter = before
+        progress.beats += 1

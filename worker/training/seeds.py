@@ -32,7 +32,7 @@ def optimizer_group(purpose: Purpose) -> str:
 
 
 @dataclass(frozen=True, slots=True)
-class Streams:
+class RandomStreams:
     """Makes the random numbers of one training. Each purpose, such as the order of the examples,
     has its own random numbers.
     """

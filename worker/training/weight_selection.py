@@ -32,7 +32,7 @@ Group = Literal["send", "keep", "freeze", "receive"]
 _PERSONAL = "personal/"
 
 
-class Travel:
+class WeightSelection:
     """Knows which weights of a model are sent, which weights clients keep, and which weights are
     frozen.
     """
@@ -123,7 +123,7 @@ class Travel:
         return {_PERSONAL + self._wire[name]: tensors[name] for name in self._kept}
 
 
-def grouped(table: WeightsTable, keys: Mapping[str, Key]) -> dict[Key, Group]:
+def assign_groups(table: WeightsTable, keys: Mapping[str, Key]) -> dict[Key, Group]:
     """Returns the group of each weight. Raises: UserError if the patterns do not fit the model.
 
     keys: what identifies the weight at each path. A tied weight has several paths.

@@ -9,19 +9,19 @@ from fluffle.aggregator.coordinator.admission import (
     UpdateAdmission,
     first_reason,
 )
-from fluffle.aggregator.coordinator.early_stopping import Stopping
+from fluffle.aggregator.coordinator.early_stopping import EarlyStopping
 from fluffle.aggregator.coordinator.effects import (
-    Checkpoint,
     Effect,
     RecordEvaluation,
     RecordSiteResult,
     Reject,
+    ResumeState,
 )
 from fluffle.aggregator.coordinator.run_state import RunState
 from fluffle.aggregator.coordinator.site_metric_means import SiteMeans
 from fluffle.aggregator.strategies.base import listener_of
 from fluffle.schemas import Evaluation
-from fluffle.schemas.metrics.site_metrics import EVALUATOR, is_mean, site_of, yardstick_of
+from fluffle.schemas.metrics.site_metrics import EVALUATOR, evaluation_set_name, is_mean, site_of
 
 #: A run's last status, such as "finished" or "failed", and the sentence that says why.
 StopReason = tuple[str, str]
@@ -30,12 +30,12 @@ StopReason = tuple[str, str]
 class EvaluationHandler:
     """Knows the newest evaluation, and those that the strategy has not received yet."""
 
-    def __init__(self, run: RunState, admission: UpdateAdmission, checkpoint: Checkpoint) -> None:
+    def __init__(self, run: RunState, admission: UpdateAdmission, checkpoint: ResumeState) -> None:
         self._run = run
         self._admission = admission
         experiment = run.experiment
         self.newest: Evaluation | None = None
-        self.stopping = Stopping(
+        self.stopping = EarlyStopping(
             experiment.experiment, checkpoint.evaluations, checkpoint.yardstick
         )
         self.site_means = SiteMeans(experiment.residents, checkpoint)
@@ -94,7 +94,7 @@ class EvaluationHandler:
 
     def _record(self, evaluation: Evaluation) -> RecordEvaluation:
         version = evaluation.version
-        yardstick = yardstick_of(evaluation.worker)
+        yardstick = evaluation_set_name(evaluation.worker)
         known = self.newest if yardstick == self.stopping.yardstick else None
         if known is None or (known.version, known.has_test) <= (version, evaluation.has_test):
             self.newest = evaluation

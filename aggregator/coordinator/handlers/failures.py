@@ -13,16 +13,17 @@ from fluffle.aggregator.coordinator.effects import (
     RecordFailure,
     Reject,
 )
-from fluffle.aggregator.coordinator.failed_trainings import Failures
+from fluffle.aggregator.coordinator.failed_trainings import FailedTrainings
 from fluffle.aggregator.coordinator.handlers.initial_version import InitialVersion
 from fluffle.aggregator.coordinator.handlers.publishing import ModelPublisher
 from fluffle.aggregator.coordinator.handlers.run_end import RunEnd
-from fluffle.aggregator.coordinator.liveness import Attendance
-from fluffle.aggregator.coordinator.roster import WITH_TURN, is_site
+from fluffle.aggregator.coordinator.liveness import LivenessTracker
+from fluffle.aggregator.coordinator.roster import WITH_TURN
 from fluffle.aggregator.coordinator.run_state import RunState
 from fluffle.aggregator.coordinator.site_metric_means import SiteMeans
 from fluffle.schemas import Assignment, ClientFailed, ClientUpdate
 from fluffle.schemas.study.proposals import Refusal
+from fluffle.schemas.wire.field_types import is_site
 
 
 class FailureHandler:
@@ -32,8 +33,8 @@ class FailureHandler:
         self,
         run: RunState,
         admission: UpdateAdmission,
-        attendance: Attendance,
-        failures: Failures,
+        liveness: LivenessTracker,
+        failures: FailedTrainings,
         site_means: SiteMeans,
         publisher: ModelPublisher,
         initial: InitialVersion,
@@ -41,7 +42,7 @@ class FailureHandler:
     ) -> None:
         self._run = run
         self._admission = admission
-        self._attendance = attendance
+        self._liveness = liveness
         self._failures = failures
         self._site_means = site_means
         self._publisher = publisher
@@ -60,7 +61,7 @@ class FailureHandler:
             yield from self.handle_refusal(failure.client, failure.reason)
         else:
             self._run.timers.await_trainings(now)
-        self._attendance.pauses.forget(failure.client)
+        self._liveness.hangs.forget(failure.client)
         yield RecordFailure(failure, self._is_asked(failure))
         if is_site(failure.client) and failure.base_version == self._run.version:
             self._publisher.attempts.has_site_failed = True
@@ -92,7 +93,7 @@ class FailureHandler:
 
     def drop_overdue(self, now: float) -> Iterator[Effect]:
         """End the overdue turns, and record them as dropouts."""
-        self._attendance.find_stuck(now)
+        self._liveness.find_stuck(now)
         dropped: list[Assignment] = self._run.turns.overdue(now)
         if not dropped:
             return
@@ -113,7 +114,7 @@ class FailureHandler:
         elif answer.base_version == run.version:
             run.turns.roster.move(site, "fail")
         elif run.turns.roster[site].state in WITH_TURN:  # it now begins the newest version
-            self._attendance.is_back(site, run.version, now)
+            self._liveness.is_back(site, run.version, now)
 
     def _is_asked(self, failure: ClientFailed) -> bool:
         if not is_site(failure.client):

@@ -19,7 +19,7 @@ from fluffle.aggregator.coordinator.effects import (
     Reject,
     UpdateRecord,
 )
-from fluffle.aggregator.coordinator.failed_trainings import MIN_TRIES, Failures
+from fluffle.aggregator.coordinator.failed_trainings import MIN_TRIES, FailedTrainings
 from fluffle.aggregator.coordinator.handlers.publishing import ModelPublisher
 from fluffle.aggregator.coordinator.handlers.run_end import RunEnd
 from fluffle.aggregator.coordinator.rejection_groups import OF_THE_MODEL, REASONS
@@ -35,7 +35,7 @@ class InitialVersion:
         run: RunState,
         admission: UpdateAdmission,
         publisher: ModelPublisher,
-        failures: Failures,
+        failures: FailedTrainings,
         end: RunEnd,
     ) -> None:
         self._run = run
@@ -49,7 +49,7 @@ class InitialVersion:
         run = self._run
         turn = run.turns.initialise(run.plan, now)
         if run.experiment.task.clients:
-            yield Assign([turn], run.turns.patience.seconds)
+            yield Assign([turn], run.turns.timeout.seconds)
         else:
             yield self._publisher.request_weights()
 

@@ -17,12 +17,12 @@ import numpy as np
 from fluffle.aggregator.coordinator.admission import UpdateAdmission
 from fluffle.aggregator.coordinator.client_selector import Selector
 from fluffle.aggregator.coordinator.effects import Effect, MakeVersion, Unmask
-from fluffle.aggregator.coordinator.failed_trainings import Failures
+from fluffle.aggregator.coordinator.failed_trainings import FailedTrainings
 from fluffle.aggregator.coordinator.handlers.evaluations import EvaluationHandler
 from fluffle.aggregator.coordinator.handlers.partial_checkpoints import PartialCheckpoints
 from fluffle.aggregator.coordinator.handlers.publishing import ModelPublisher
 from fluffle.aggregator.coordinator.handlers.run_end import RunEnd
-from fluffle.aggregator.coordinator.liveness import Attendance
+from fluffle.aggregator.coordinator.liveness import LivenessTracker
 from fluffle.aggregator.coordinator.run_state import RunState
 from fluffle.aggregator.strategies.extras import uses_time
 from fluffle.schemas import Masks, UnmaskRequest
@@ -37,8 +37,8 @@ class VersionMaker:
         run: RunState,
         admission: UpdateAdmission,
         selector: Selector,
-        attendance: Attendance,
-        failures: Failures,
+        liveness: LivenessTracker,
+        failures: FailedTrainings,
         evaluations: EvaluationHandler,
         publisher: ModelPublisher,
         checkpoints: PartialCheckpoints,
@@ -47,7 +47,7 @@ class VersionMaker:
         self._run = run
         self._admission = admission
         self._selector = selector
-        self._attendance = attendance
+        self._liveness = liveness
         self._failures = failures
         self._evaluations = evaluations
         self._publisher = publisher
@@ -123,13 +123,13 @@ class VersionMaker:
         run = self._run
         run.version += 1
         run.updates += len(run.buffer.closed)
-        self._admission.recent.add(run.buffer.closed)
+        self._admission.outliers.add(run.buffer.closed)
         self._selector.observe(run.version, run.buffer.closed)
         self._publisher.start_version()
         run.timers.release()
-        self._attendance.find_stuck(now)
+        self._liveness.find_stuck(now)
         run.turns.start_version()
-        self._attendance.start_version(now)
+        self._liveness.start_version(now)
         self._failures.start_version()
 
     def _request_masks(self) -> Unmask:

@@ -8,7 +8,7 @@ from fluffle.aggregator.coordinator.version_attempts import Attempts
 from fluffle.aggregator.strategies.base import broadcast_of
 from fluffle.schemas import GlobalModel, Tensors
 from fluffle.schemas.tables.aggregation import CustomParameters
-from fluffle.schemas.tensors import copied
+from fluffle.schemas.tensors import copy_tensors
 
 
 class ModelPublisher:
@@ -27,7 +27,7 @@ class ModelPublisher:
         tensors = broadcast_of(self._run.strategy, self._run.buffer.state)
         if isinstance(self._run.experiment.aggregation, CustomParameters):
             # A user's strategy may change its arrays while clients of this process train on them.
-            tensors = copied(tensors)
+            tensors = copy_tensors(tensors)
         return self._with_tensors(tensors, final)
 
     def publish_final(self) -> Publish:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from fluffle.aggregator.coordinator.effects import Effect, Finish
-from fluffle.aggregator.coordinator.failed_trainings import Failures
+from fluffle.aggregator.coordinator.failed_trainings import FailedTrainings
 from fluffle.aggregator.coordinator.handlers.evaluations import EvaluationHandler, StopReason
 from fluffle.aggregator.coordinator.handlers.publishing import ModelPublisher
 from fluffle.aggregator.coordinator.run_state import RunState
@@ -19,7 +19,7 @@ class RunEnd:
         run: RunState,
         publisher: ModelPublisher,
         evaluations: EvaluationHandler,
-        failures: Failures,
+        failures: FailedTrainings,
         is_shortened: bool,
     ) -> None:
         self._run = run

@@ -6,25 +6,25 @@ import math
 from collections.abc import Iterator
 
 from fluffle.aggregator.coordinator.effects import Assign, CallAt, Effect
-from fluffle.aggregator.coordinator.failed_trainings import Failures
+from fluffle.aggregator.coordinator.failed_trainings import FailedTrainings
 from fluffle.aggregator.coordinator.handlers.next_version import VersionMaker
 from fluffle.aggregator.coordinator.handlers.partial_checkpoints import PartialCheckpoints
 from fluffle.aggregator.coordinator.handlers.publishing import ModelPublisher
 from fluffle.aggregator.coordinator.handlers.run_end import RunEnd
 from fluffle.aggregator.coordinator.run_state import RunState
-from fluffle.aggregator.coordinator.straggler_wait import Pacing
+from fluffle.aggregator.coordinator.straggler_wait import StragglerWait
 from fluffle.aggregator.coordinator.turn_orders import ordered_turns
 from fluffle.aggregator.coordinator.turns import Outlook
 from fluffle.aggregator.coordinator.version_decision import (
     Abort,
     Close,
-    Rules,
+    DecisionRules,
     Situation,
     Wait,
     decide,
 )
 from fluffle.aggregator.triggers.base import Held, Trigger
-from fluffle.plugins.registry import guarded
+from fluffle.plugins.registry import call_plugin
 
 
 class RunScheduler:
@@ -34,8 +34,8 @@ class RunScheduler:
         self,
         run: RunState,
         trigger: Trigger,
-        pacing: Pacing,
-        failures: Failures,
+        straggler_wait: StragglerWait,
+        failures: FailedTrainings,
         publisher: ModelPublisher,
         checkpoints: PartialCheckpoints,
         versions: VersionMaker,
@@ -43,14 +43,14 @@ class RunScheduler:
     ) -> None:
         self._run = run
         self._trigger = trigger
-        self._pacing = pacing
+        self._straggler_wait = straggler_wait
         self._failures = failures
         self._publisher = publisher
         self._checkpoints = checkpoints
         self._versions = versions
         self._end = end
         strategy_decides = hasattr(run.strategy, "due_at")
-        self._rules = Rules.of(run.experiment, strategy_decides)
+        self._rules = DecisionRules.of(run.experiment, strategy_decides)
         # A secretly sampled version waits for its whole cohort.
         self._uses_trigger = not (strategy_decides or run.experiment.samples_secretly)
         self._min_updates = run.experiment.min_updates
@@ -96,14 +96,14 @@ class RunScheduler:
             deadline=run.timers.deadline,
             roster=run.turns.roster,
             pool=pool,
-            pacing=self._pacing,
+            straggler_wait=self._straggler_wait,
         )
         return decide(self._rules, situation, now)
 
     def _is_full(self, held: Held) -> bool:
         if not self._uses_trigger or held.updates < self._min_updates:
             return False
-        return guarded("trigger", self._trigger, lambda: bool(self._trigger.due(held)))
+        return call_plugin("trigger", self._trigger, lambda: bool(self._trigger.due(held)))
 
     def _outlook(self) -> Outlook:
         run = self._run
@@ -136,7 +136,7 @@ class RunScheduler:
         else:
             self.wait = decision
             run.timers.decide_at = decision.until
-            self._pacing.has_waited |= decision.reason == "behind"
+            self._straggler_wait.has_waited |= decision.reason == "behind"
 
     def _needs_failed(self, wait: Wait) -> bool:
         return wait.reason == "failed" and self._versions.due_at() == math.inf
@@ -166,7 +166,7 @@ class RunScheduler:
         else:
             assignments = run.turns.issue(run.version, now)
         if assignments:
-            yield Assign(assignments, run.turns.patience.seconds)
+            yield Assign(assignments, run.turns.timeout.seconds)
 
     def _end_sampled_cohort(self, now: float) -> Iterator[Effect]:
         """Make a version even without updates, unless it seems that no client can train."""

@@ -13,22 +13,22 @@ from collections.abc import Iterator
 
 from fluffle.aggregator.coordinator.admission import UpdateAdmission
 from fluffle.aggregator.coordinator.effects import Effect, Hold, Reject, RejectBuffer, UpdateRecord
-from fluffle.aggregator.coordinator.failed_trainings import Failures
+from fluffle.aggregator.coordinator.failed_trainings import FailedTrainings
 from fluffle.aggregator.coordinator.handlers.failures import FailureHandler
 from fluffle.aggregator.coordinator.handlers.next_version import VersionMaker
 from fluffle.aggregator.coordinator.handlers.partial_checkpoints import PartialCheckpoints
-from fluffle.aggregator.coordinator.liveness import Attendance
+from fluffle.aggregator.coordinator.liveness import LivenessTracker
 from fluffle.aggregator.coordinator.rejection_groups import (
     ADVICE,
     OF_THE_TRAINING,
     OF_THEIR_TIME,
     REASONS,
 )
-from fluffle.aggregator.coordinator.roster import is_site
 from fluffle.aggregator.coordinator.run_state import RunState
-from fluffle.aggregator.coordinator.straggler_wait import Pacing
+from fluffle.aggregator.coordinator.straggler_wait import StragglerWait
 from fluffle.aggregator.strategies.extras import is_built_in, uses_time
 from fluffle.schemas import ClientUpdate
+from fluffle.schemas.wire.field_types import is_site
 
 
 class UpdateHandler:
@@ -38,17 +38,17 @@ class UpdateHandler:
         self,
         run: RunState,
         admission: UpdateAdmission,
-        attendance: Attendance,
-        pacing: Pacing,
-        failures: Failures,
+        liveness: LivenessTracker,
+        straggler_wait: StragglerWait,
+        failures: FailedTrainings,
         failure_handler: FailureHandler,
         checkpoints: PartialCheckpoints,
         versions: VersionMaker,
     ) -> None:
         self._run = run
         self._admission = admission
-        self._attendance = attendance
-        self._pacing = pacing
+        self._liveness = liveness
+        self._straggler_wait = straggler_wait
         self._failures = failures
         self._failure_handler = failure_handler
         self._checkpoints = checkpoints
@@ -70,8 +70,8 @@ class UpdateHandler:
         if run.version == 0 and is_built_in(run.experiment):
             yield from self._reject_first_outlier(update)
         yield Hold(update.update_id)
-        run.turns.contributed(update, run.version)
-        self._pacing.note_examples(update.client, update.examples)
+        run.turns.note_contribution(update, run.version)
+        self._straggler_wait.note_examples(update.client, update.examples)
         run.turns.admit_again(self._failures.succeeded(update.worker))
         run.buffer.add(update, record)
         self._note_training(update, is_usable=True, now=now)
@@ -100,12 +100,12 @@ class UpdateHandler:
         """Note that a training has ended with an update, whether or not this update counts."""
         run = self._run
         client = update.client
-        self._attendance.pauses.answered(client, update.train_s, now)
+        self._liveness.hangs.answered(client, update.train_s, now)
         run.timers.await_trainings(now)
         if is_site(client):
             is_newest = is_usable and update.base_version == run.version
             has_answered = is_newest or self.has_answered(client)
-            self._attendance.answers(client, update.base_version, run.version, now, has_answered)
+            self._liveness.answers(client, update.base_version, run.version, now, has_answered)
         else:
             run.turns.end_hang(client)
 

@@ -56,7 +56,7 @@ ADJACENCY = (
 )
 
 
-def clipped_and_noisy(experiment: Experiment) -> tuple[float, float] | None:
+def clip_norm_and_sigma(experiment: Experiment) -> tuple[float, float] | None:
     """Returns the clipping norm C and the noise's standard deviation sigma. Returns None if the run
     has no secure aggregation, or if the last two steps of an update are not clipping and noise.
     """
@@ -66,12 +66,12 @@ def clipped_and_noisy(experiment: Experiment) -> tuple[float, float] | None:
     return None
 
 
-def is_fine(experiment: Experiment) -> bool:
+def is_rounding_safe(experiment: Experiment) -> bool:
     """Returns whether secure aggregation rounds values so finely that the rounding does not weaken
     the noise's protection.
     """
     table = experiment.secure_aggregation
-    found = clipped_and_noisy(experiment)
+    found = clip_norm_and_sigma(experiment)
     assert table is not None
     assert found is not None
     return found[1] * run_scale(table, experiment.quorum) >= FINEST * table.max_weight
@@ -84,7 +84,7 @@ def multipliers(ledger: LedgerReader, experiment: Experiment) -> list[float]:
     The multiplier belongs to the client with the weakest protection. Before the first counted
     update, the multiplier is infinite.
     """
-    found = clipped_and_noisy(experiment)
+    found = clip_norm_and_sigma(experiment)
     strategy = make_strategy(experiment)
     assert found is not None
     assert isinstance(strategy, Masked)
@@ -103,10 +103,10 @@ def multipliers(ledger: LedgerReader, experiment: Experiment) -> list[float]:
             others = squares - (second if weight == first else first) ** 2
             told[client] = told.get(client, 0.0) + (weight * norm) ** 2 / (std**2 * others)
         largest[version] = max(told[client] for client in weights)
-    return by_version(1.0, largest, ledger.latest_version())
+    return multipliers_by_version(1.0, largest, ledger.latest_version())
 
 
-def by_version(z: float, largest: Mapping[int, float], versions: int) -> list[float]:
+def multipliers_by_version(z: float, largest: Mapping[int, float], versions: int) -> list[float]:
     """Returns a noise multiplier for each version from 1 on: z / sqrt(s), where s is the largest
     squared sensitivity so far. largest: the largest squared sensitivity after each version that has
     updates.

@@ -39,9 +39,9 @@ from fluffle.aggregator.ledger.earlier import refuse_preview_noise
 from fluffle.aggregator.ledger.facts import distributed_privacy, totals
 from fluffle.aggregator.ledger.reader import LedgerReader
 from fluffle.aggregator.mechanisms.base import Sensitivity
-from fluffle.aggregator.mechanisms.noise import KEY_BYTES, NoiseSource, from_seed, from_system
+from fluffle.aggregator.mechanisms.noise import KEY_BYTES, NoiseSource, seeded_noise, system_noise
 from fluffle.aggregator.mechanisms.registry import column_of
-from fluffle.base.errors import needs
+from fluffle.base.errors import requires_extra
 from fluffle.schemas import Experiment, UserError
 
 #: The definition of neighbouring runs, printed with every epsilon.
@@ -82,7 +82,7 @@ def _delta_of(experiment: Experiment) -> float | None:
     """Returns the delta of the reported epsilon. Returns None if the run reports no epsilon."""
     if experiment.privacy is not None:
         return experiment.privacy.delta
-    if distributed_privacy.clipped_and_noisy(experiment) is None:
+    if distributed_privacy.clip_norm_and_sigma(experiment) is None:
         return None
     secure = experiment.secure_aggregation
     return (secure and secure.delta) or distributed_privacy.DELTA
@@ -99,7 +99,7 @@ def caveats(ledger: LedgerReader) -> list[str]:
             "if t of the K clients in a buffer work together, they can subtract their own noise. "
             "After this subtraction, only the noise of the other K - t clients protects the data"
         )
-        if not distributed_privacy.is_fine(experiment):
+        if not distributed_privacy.is_rounding_safe(experiment):
             found.append(
                 "there is no epsilon, because the noise is too small for the fixed-point numbers "
                 "in which clients send their updates. Choose a smaller "
@@ -130,7 +130,9 @@ def caveats(ledger: LedgerReader) -> list[str]:
             "data affect which clients train, and when"
         )
     clipped = ("too_long", "not_finite", "too_many_examples")
-    if refused := sum(n for reason, n in totals.rejected(ledger).items() if reason in clipped):
+    if refused := sum(
+        n for reason, n in totals.rejections_by_reason(ledger).items() if reason in clipped
+    ):
         found.append(
             f"{refused} updates were rejected because of their contents, so the clients' data "
             "affect which updates count. With admission.norm_factor = 0, large updates are clipped "
@@ -178,14 +180,14 @@ def noise_of(meta: Mapping[str, str], again: bool = False) -> tuple[NoiseSource,
         refuse_preview_noise(meta)
     column = _column(meta)
     if "noise_seed" in meta:
-        return from_seed(bytes.fromhex(meta["noise_seed"])), column
+        return seeded_noise(bytes.fromhex(meta["noise_seed"])), column
     if again and "noise_column" in meta:
         raise UserError(
             "the versions of this private run cannot be recomputed: the noise came from the "
             "operating system and was not stored. For runs that you want to replay, set "
             "privacy.noise = 'seeded'"
         )
-    return from_system(), column
+    return system_noise(), column
 
 
 def _column(meta: Mapping[str, str]) -> tuple[float, ...]:
@@ -201,7 +203,7 @@ def epsilons(ledger: LedgerReader) -> list[tuple[int, float]]:
     experiment = ledger.experiment
     table = experiment.privacy
     delta = _delta_of(experiment)
-    if delta is None or (table is None and not distributed_privacy.is_fine(experiment)):
+    if delta is None or (table is None and not distributed_privacy.is_rounding_safe(experiment)):
         return []
     if table is None:
         multipliers = distributed_privacy.multipliers(ledger, experiment)
@@ -223,7 +225,7 @@ def _multipliers(ledger: LedgerReader, z: float) -> list[float]:
     ):
         squared = sensitivity.add(client, version, times)
         largest[version] = max(squared, largest.get(version, 0.0))
-    return distributed_privacy.by_version(z, largest, ledger.latest_version())
+    return distributed_privacy.multipliers_by_version(z, largest, ledger.latest_version())
 
 
 def _sampled(experiment: Experiment, versions: int) -> list[tuple[int, float]]:
@@ -265,7 +267,7 @@ def epsilon(noise_multiplier: float, delta: float) -> float:
 
 def require_accounting() -> Any:
     """Returns the accounting library. Raises: UserError if it is not installed."""
-    with needs("privacy", "[privacy] needs dp-accounting, which is not installed"):
+    with requires_extra("privacy", "[privacy] needs dp-accounting, which is not installed"):
         import dp_accounting
         import dp_accounting.rdp
     return dp_accounting

@@ -45,7 +45,7 @@ def history(ledger: LedgerReader, after: int = -1) -> list[Row]:
         row |= _sums(counted)
         if version in metrics:
             row["evaluated_examples"] = examples[version]
-            row |= _beside(row, metrics[version])
+            row |= _metric_columns(row, metrics[version])
         rows.append(row)
     return rows
 
@@ -86,6 +86,6 @@ def _means(updates: list[Any]) -> Row:
     return {TRAIN + name: s / weight for name, (s, weight) in sums.items() if weight}
 
 
-def _beside(row: Row, metrics: Row) -> Row:
+def _metric_columns(row: Row, metrics: Row) -> Row:
     """Returns the metrics. A name that is already a column gets the prefix ``metric_``."""
     return {f"metric_{name}" if name in row else name: v for name, v in metrics.items()}

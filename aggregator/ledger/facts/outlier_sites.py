@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from statistics import median
 
 from fluffle.aggregator.ledger.site_results import SiteResult
-from fluffle.aggregator.strategies.evaluation_score import decisive
+from fluffle.aggregator.strategies.evaluation_score import decision_metrics
 from fluffle.schemas.metrics.criterion import metric_text
 
 #: An accuracy is much worse if it is this much below the median of the other sites, and if the gap
@@ -18,20 +18,20 @@ STANDARD_ERRORS = 3.0
 LOSS_FACTOR = 2.0
 
 
-def why_far(own: SiteResult, others: Sequence[SiteResult]) -> str:
+def describe_outlier(own: SiteResult, others: Sequence[SiteResult]) -> str:
     """Returns a sentence if the site's result is much worse than those of the others; else "".
 
     others: the newest results of the other sites up to the same version.
     """
-    metrics = decisive(own.metrics)
+    metrics = decision_metrics(own.metrics)
     name = "accuracy" if "accuracy" in metrics else "loss"
-    values = [found[name] for one in others if name in (found := decisive(one.metrics))]
+    values = [found[name] for one in others if name in (found := decision_metrics(one.metrics))]
     # Version 0 is not trained, so its results differ by chance.
     if name not in metrics or not values or own.version == 0:
         return ""
     usual = median(values)
     if name == "accuracy":
-        is_far = usual - metrics[name] > max(ACCURACY_GAP, _by_chance(usual, own.examples))
+        is_far = usual - metrics[name] > max(ACCURACY_GAP, _sampling_error(usual, own.examples))
     else:
         is_far = metrics[name] > LOSS_FACTOR * usual > 0
     if not is_far:
@@ -43,7 +43,7 @@ def why_far(own: SiteResult, others: Sequence[SiteResult]) -> str:
     )
 
 
-def _by_chance(accuracy: float, examples: int) -> float:
+def _sampling_error(accuracy: float, examples: int) -> float:
     """Returns how far the accuracy on so few examples may be from its true value."""
     variance = max(0.0, accuracy * (1 - accuracy))
     return STANDARD_ERRORS * math.sqrt(variance / examples) if examples else 0.0

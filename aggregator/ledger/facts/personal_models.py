@@ -40,10 +40,10 @@ def own_models_at(ledger: LedgerReader, version: int, known: OwnModels = UNTOLD)
 
     known: an earlier result. Unless it is of a later version, only newer updates are read.
     """
-    return _continued(ledger, version, known) if _are_measured(ledger) else UNTOLD
+    return _update_own_models(ledger, version, known) if _are_measured(ledger) else UNTOLD
 
 
-def personal(ledger: LedgerReader, known: OwnModels = UNTOLD) -> Metrics | None:
+def summarise_own_models(ledger: LedgerReader, known: OwnModels = UNTOLD) -> Metrics | None:
     """Summarises how good the clients' own models are now: the worst client, the worst tenth, mean
     and standard deviation, and the number of ``clients``.
 
@@ -66,11 +66,11 @@ def with_own_models(
         return dict(evaluations)
     summaries = {}
     for version in sorted(evaluations):
-        known = _continued(ledger, version, known)
+        known = _update_own_models(ledger, version, known)
         summaries[version] = known.summary
     if not any(summaries.values()):
         return dict(evaluations)
-    merge = _in_place_of if has_untrained_model(ledger) else _beside
+    merge = _prefer_own_metrics if has_untrained_model(ledger) else _add_own_metrics
     return {version: merge(metrics, summaries[version]) for version, metrics in evaluations.items()}
 
 
@@ -93,7 +93,7 @@ def has_untrained_model(ledger: LedgerReader) -> bool:
     return ledger.experiment.keeps_weights or (len(hashes) == 2 and hashes[0] == hashes[1])
 
 
-def _beside(metrics: Metrics, own: Metrics) -> Metrics:
+def _add_own_metrics(metrics: Metrics, own: Metrics) -> Metrics:
     # In tables, NAME_std is the deviation of NAME over seeds.
     named = {
         PERSONAL + name.removesuffix("_mean").replace("_std", "_spread"): value
@@ -103,11 +103,11 @@ def _beside(metrics: Metrics, own: Metrics) -> Metrics:
     return metrics | {name: value for name, value in named.items() if name not in metrics}
 
 
-def _in_place_of(metrics: Metrics, own: Metrics) -> Metrics:
+def _prefer_own_metrics(metrics: Metrics, own: Metrics) -> Metrics:
     means = {name: own[f"{name}_mean"] for name in MEASURES if f"{name}_mean" in own}
     by_client = {CLIENT + name: value for name, value in own.items() if name != "clients"}
     of_global = {GLOBAL + name: value for name, value in metrics.items()}
-    return _beside(means | by_client | of_global, own)
+    return _add_own_metrics(means | by_client | of_global, own)
 
 
 def _are_measured(ledger: LedgerReader) -> bool:
@@ -115,7 +115,7 @@ def _are_measured(ledger: LedgerReader) -> bool:
     return bool(experiment.keeps_models or experiment.evaluation.by_client)
 
 
-def _continued(ledger: LedgerReader, version: int, known: OwnModels) -> OwnModels:
+def _update_own_models(ledger: LedgerReader, version: int, known: OwnModels) -> OwnModels:
     if version == known.version:
         return known
     start = known if known.version < version else UNTOLD

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from fluffle.aggregator.ledger.facts import totals
 from fluffle.aggregator.ledger.reader import LedgerReader
 from fluffle.aggregator.strategies.divergence_warnings import instability
-from fluffle.aggregator.strategies.evaluation_score import decisive
+from fluffle.aggregator.strategies.evaluation_score import decision_metrics
 from fluffle.schemas.metrics.criterion import RISES, criterion_of, metric_text
 
 #: An accuracy, or a named metric such as the AUC, is much worse if it is this much below the best.
@@ -63,7 +63,7 @@ def decline_of(ledger: LedgerReader) -> Decline | None:
         return None
     best_version = best_entry[0]
     best = _measured(ledger, best_version)
-    last = decisive(last_metrics)
+    last = decision_metrics(last_metrics)
     best_by = ledger.best_by
     criterion = criterion_of(best_by, last)
     at_best = criterion.value_in(best)
@@ -89,7 +89,7 @@ def _measured(ledger: LedgerReader, version: int) -> dict[str, float]:
     rows = ledger.query(
         "SELECT metrics FROM evaluations WHERE version >= ? ORDER BY version LIMIT 1", version
     )
-    return dict(decisive(json.loads(rows[0][0]))) if rows else {}
+    return dict(decision_metrics(json.loads(rows[0][0]))) if rows else {}
 
 
 def _cause(ledger: LedgerReader) -> str:

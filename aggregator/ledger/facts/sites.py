@@ -10,7 +10,7 @@ import json
 from dataclasses import dataclass, field
 from functools import cache
 
-from fluffle.aggregator.ledger.facts.outlier_sites import why_far
+from fluffle.aggregator.ledger.facts.outlier_sites import describe_outlier
 from fluffle.aggregator.ledger.reader import LedgerReader
 from fluffle.aggregator.ledger.site_results import SiteResult
 
@@ -68,20 +68,20 @@ def sites(ledger: LedgerReader) -> list[Site]:
             site.counted = counted
             site.others = others
             site.version = base
-            _seen(site, made_at)
+            _update_last_seen(site, made_at)
     for name, times, at in ledger.query(
         "SELECT client, TOTAL(times), MAX(at) FROM failures GROUP BY 1"
     ):
         if (site := found.get(name)) is not None:
             site.failed = int(times)
-            _seen(site, at)
+            _update_last_seen(site, at)
     for name, reason, times, at in ledger.query(
         "SELECT sender, reason, TOTAL(times), MAX(at) FROM rejections GROUP BY 1, 2"
     ):
         if (site := found.get(name)) is not None:
             site.rejected += int(times)
             site.reasons[reason] = int(times)
-            _seen(site, at)
+            _update_last_seen(site, at)
     for name in ledger.withdrawn():
         found[name].withdrawn = True
     if ledger.has_site_results():
@@ -100,7 +100,7 @@ def _add_results(ledger: LedgerReader, found: dict[str, Site]) -> None:
         site.metrics = result.metrics
         site.held_out = result.examples
         others = [one for other, one in newest_until(result.version).items() if other != name]
-        site.far = why_far(result, others)
+        site.far = describe_outlier(result, others)
 
 
 def results_since(
@@ -133,6 +133,6 @@ def first_versions(ledger: LedgerReader, after: int = -1) -> dict[str, int]:
     )
 
 
-def _seen(site: Site, at: float | None) -> None:
+def _update_last_seen(site: Site, at: float | None) -> None:
     if at is not None:
         site.seen_at = max(at, site.seen_at or 0.0)

@@ -6,12 +6,12 @@ from collections import defaultdict
 from dataclasses import dataclass
 from itertools import pairwise
 
-from fluffle.aggregator.coordinator.roster import is_site
 from fluffle.aggregator.ledger.reader import LedgerReader
-from fluffle.aggregator.strategies.effective_weights import Counted, weights_of
+from fluffle.aggregator.strategies.effective_weights import CountedUpdate, weights_of
 from fluffle.aggregator.strategies.extras import is_built_in
 from fluffle.schemas import Experiment
 from fluffle.schemas.codec import one_line
+from fluffle.schemas.wire.field_types import is_site
 
 #: A client's two shares are far apart if one is this many times the other, or if they differ by
 #: this much.
@@ -53,7 +53,7 @@ def imbalance_of(ledger: LedgerReader) -> Imbalance | None:
     if experiment.samples_secretly:
         return None  # who took part is the secret
     updates = [
-        Counted(*row)
+        CountedUpdate(*row)
         for row in ledger.query(
             "SELECT version, client, examples, staleness FROM updates"
             " WHERE disposition = 'counted' AND version > 0 AND examples > 0 ORDER BY version"
@@ -87,7 +87,7 @@ def _are_far(first: float, second: float) -> bool:
     return high > FAR_FACTOR * low or high - low >= FAR_GAP
 
 
-def _absence(ledger: LedgerReader, client: str, updates: list[Counted]) -> str:
+def _absence(ledger: LedgerReader, client: str, updates: list[CountedUpdate]) -> str:
     """Returns a sentence if the client is a site that has left, or seems to have; otherwise ""."""
     if not is_site(client):
         return ""

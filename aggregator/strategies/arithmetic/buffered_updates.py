@@ -49,7 +49,7 @@ def keep_update(state: State, update: ClientUpdate, weight: float) -> State:
     return state
 
 
-def in_turn(state: State) -> list[int]:
+def positions_by_turn(state: State) -> list[int]:
     """Returns the positions of the updates in the buffer, ordered by turn and update id, so that
     the order of arrival does not matter.
     """

@@ -52,22 +52,22 @@ class AdaptiveNorm:
         return norm * math.exp(-self.rate * (share - self.quantile))
 
 
-def length_of(deltas: Tensors) -> float:
+def global_norm(deltas: Tensors) -> float:
     """Returns the L2 norm of all these tensors together."""
     return math.sqrt(sum(map(squared_norm, deltas.values())))
 
 
-def together(deltas: Tensors, norm: float, length: float) -> Tensors:
+def clip_by_global_norm(deltas: Tensors, norm: float, length: float) -> Tensors:
     """Shorten the update as a whole to the length C: Delta min(1, C / |Delta|)."""
     if length <= norm:
         return deltas
     return {k: a.astype(np.float64) * (norm / length) for k, a in deltas.items()}
 
 
-def by_tensor(deltas: Tensors, norm: float) -> Tensors:
+def clip_per_tensor(deltas: Tensors, norm: float) -> Tensors:
     """Shorten each of the m tensors separately to the length C / sqrt(m)."""
     share = norm / math.sqrt(len(deltas))
     found = Tensors()
     for key, array in deltas.items():
-        found |= together({key: array}, share, math.sqrt(squared_norm(array)))
+        found |= clip_by_global_norm({key: array}, share, math.sqrt(squared_norm(array)))
     return found

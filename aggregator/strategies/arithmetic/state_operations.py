@@ -23,6 +23,7 @@ from fluffle.aggregator.strategies.arithmetic.summation import (
 from fluffle.aggregator.strategies.base import State, Strategy, model_of
 from fluffle.schemas import Tensors, UserError
 from fluffle.schemas.tensors import FROZEN, RECEIVED, Array, is_float
+from fluffle.schemas.wire.field_types import is_site
 
 _MODEL = "model/"
 _SUM = "buffer/sum/"
@@ -69,7 +70,7 @@ def entry_of(client: str) -> str:
     """Returns the name under which the client's tensors are stored. The name has only characters
     that file names may have.
     """
-    if client.isdecimal():
+    if not is_site(client):
         return client
     return "x" + hashlib.sha256(client.encode()).hexdigest()[:16]
 

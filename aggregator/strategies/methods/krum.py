@@ -24,9 +24,9 @@ import numpy as np
 from pydantic import Field
 
 from fluffle.aggregator.strategies.arithmetic.buffered_updates import (
-    in_turn,
     keep_update,
     mean_of_rows,
+    positions_by_turn,
     rows_of,
 )
 from fluffle.aggregator.strategies.arithmetic.byzantine_bounds import RobustParameters
@@ -68,7 +68,7 @@ class Krum(Optimized):
 
     def step(self, state: State) -> State:
         """Make the next version: x <- ServerOpt(x, mean of the chosen)"""
-        numbers = in_turn(state)
+        numbers = positions_by_turn(state)
         scores = self.scores(squared_distances(state, numbers))
         most = len(numbers) - self.bad_among(len(numbers))
         m = min(self.selected or most, most)

@@ -25,9 +25,9 @@ import numpy as np
 from pydantic import Field
 
 from fluffle.aggregator.strategies.arithmetic.buffered_updates import (
-    in_turn,
     keep_update,
     mean_of_rows,
+    positions_by_turn,
     rows_of,
 )
 from fluffle.aggregator.strategies.arithmetic.byzantine_bounds import RobustParameters
@@ -50,7 +50,7 @@ def middle_of(state: State, numbers: list[int], key: str) -> Array:
     return np.asarray(middle)
 
 
-def cut_of(trim: float, n: int) -> int:
+def trim_count(trim: float, n: int) -> int:
     """Returns how many of n updates are left out at each end: b * n, rounded down."""
     return int(trim * n + 1e-9)  # 0.29 * 100 is 28.999…
 
@@ -70,7 +70,7 @@ class TrimmedMean(Optimized):
 
     def step(self, state: State) -> State:
         """Make the next version: x <- ServerOpt(x, trmean)"""
-        numbers = in_turn(state)
+        numbers = positions_by_turn(state)
         middle = self.middle(len(numbers))
         sort = Sorter(len(numbers), middle)
 
@@ -89,7 +89,7 @@ class TrimmedMean(Optimized):
 
     def middle(self, n: int) -> range:
         """Returns the ranks of the values to use, out of n sorted values."""
-        cut = cut_of(self.trim, n)
+        cut = trim_count(self.trim, n)
         return range(cut, n - cut)
 
 
@@ -134,7 +134,7 @@ class TrimmedMeanParameters(RobustParameters):
         if not (f and self.trim):
             return 1
         least = math.ceil(f / self.trim - 1e-9)
-        return least + (cut_of(self.trim, least) < f)
+        return least + (trim_count(self.trim, least) < f)
 
     def check(self, experiment: Experiment) -> None:
         """Raises: NoEffect if bad updates are expected (``byzantine_updates``) but no values are

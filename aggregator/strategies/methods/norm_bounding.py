@@ -16,7 +16,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Literal
 
-from fluffle.aggregator.strategies.arithmetic.clipping import length_of
+from fluffle.aggregator.strategies.arithmetic.clipping import global_norm
 from fluffle.aggregator.strategies.arithmetic.server_optimizers import OptimizerParameters
 from fluffle.aggregator.strategies.arithmetic.staleness_weights import Staleness, constant
 from fluffle.aggregator.strategies.arithmetic.state_operations import (
@@ -39,7 +39,7 @@ class NormBounding(Optimized):
     def accept(self, state: State, update: ClientUpdate, staleness: int) -> State:
         """Add the update to the buffer: sum += s(tau) Delta / max(1, |Delta| / M)"""
         deltas = {k: array for k, array in update.tensors.items() if not is_non_trainable(k)}
-        norm = length_of(deltas)
+        norm = global_norm(deltas)
         s = self.s(staleness)
         return add_to_buffer(state, s / max(1.0, norm / self.bound), update.tensors, value_weight=s)
 

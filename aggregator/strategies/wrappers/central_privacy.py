@@ -31,9 +31,9 @@ import numpy as np
 from fluffle.aggregator.mechanisms.noise import NoiseSource
 from fluffle.aggregator.strategies.arithmetic.clipping import (
     AdaptiveNorm,
-    by_tensor,
-    length_of,
-    together,
+    clip_by_global_norm,
+    clip_per_tensor,
+    global_norm,
 )
 from fluffle.aggregator.strategies.arithmetic.state_operations import (
     Wrapper,
@@ -92,10 +92,10 @@ class Private(Wrapper):
         deltas = {k: a for k, a in update.tensors.items() if k != FROZEN}
         norm = self._norm(state)
         if self.by_tensor:
-            clipped = by_tensor(deltas, norm)
+            clipped = clip_per_tensor(deltas, norm)
         else:
-            length = length_of(deltas)
-            clipped = together(deltas, norm, length)
+            length = global_norm(deltas)
+            clipped = clip_by_global_norm(deltas, norm, length)
             if self.adaptive is not None:
                 count(state, _BITS, 0.5 if length <= norm else -0.5)
         update = update.model_copy(update={"tensors": {**update.tensors, **clipped}})
@@ -116,7 +116,7 @@ class Private(Wrapper):
                 names = [f"{_NOISE}_{lag}/{tensor}" for lag in range(1, len(self.column))]
                 earlier = [state[name] for name in names if name in state]
                 noise = self._noise(earlier, number, tensor, array.shape)
-                blurred[name] = self._blurred(np.array(array, np.float64), noise, std)
+                blurred[name] = self._add_noise(np.array(array, np.float64), noise, std)
                 # The newest noise has the number 1. The oldest is no longer needed.
                 kept |= zip(names, [noise, *earlier], strict=False)
         if self.adaptive is not None:
@@ -160,7 +160,7 @@ class Private(Wrapper):
             flat[part] /= self.column[0]
         return found
 
-    def _blurred(self, total: Sum, noise: Sum, std: float) -> Sum:
+    def _add_noise(self, total: Sum, noise: Sum, std: float) -> Sum:
         """Returns the sum plus its noise, rounded so that the lowest bits reveal nothing."""
         unit = 2.0 ** math.floor(math.log2(GRID * std))
         total += std * noise

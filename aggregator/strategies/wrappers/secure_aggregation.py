@@ -34,7 +34,14 @@ from fluffle.aggregator.strategies.arithmetic.state_operations import (
 )
 from fluffle.aggregator.strategies.base import State, Strategy, model_of
 from fluffle.schemas import ClientUpdate, Experiment, Tensors, UserError
-from fluffle.schemas.secure_masks import SEAL, WORDS, Words, add_words, masked_spec, real
+from fluffle.schemas.secure_masks import (
+    SEAL,
+    WORDS,
+    Words,
+    add_words,
+    from_fixed_point,
+    masked_spec,
+)
 from fluffle.schemas.tables.secure_aggregation import run_scale
 from fluffle.schemas.tables.update_steps import Noise
 from fluffle.schemas.tensors import FROZEN, Spec
@@ -149,7 +156,7 @@ class Masked(Wrapper):
         total = np.asarray(state[_TOTAL], np.uint32) - masks
         weights, shares = (np.asarray(state[k], np.float64) for k in (_WEIGHTS, _SHARES))
         open_state = {k: a for k, a in state.items() if not k.startswith("buffer/masked/")}
-        sums = real(total, model_of(state), self.scale * self.max_weight)
+        sums = from_fixed_point(total, model_of(state), self.scale * self.max_weight)
         return {
             **open_state,
             **{f"buffer/sum/{key}": values for key, values in sums.items()},

@@ -16,17 +16,17 @@ from typing import TypeVar
 import pika
 
 from fluffle.broker.errors import Closed
-from fluffle.broker.rabbitmq.amqp.broker_url import alternatives, parameters_of, secrets_of
+from fluffle.broker.rabbitmq.amqp.broker_url import parameters_of, secrets_of, split_cluster_url
 from fluffle.broker.rabbitmq.amqp.connection import Link
 from fluffle.broker.rabbitmq.amqp.credentials import Credentials, Refusals
-from fluffle.broker.rabbitmq.amqp.token_renewal import Renewal
+from fluffle.broker.rabbitmq.amqp.token_renewal import TokenRenewal
 from fluffle.broker.topology import Topology
 
 T = TypeVar("T")
 
 
 @dataclass(frozen=True)
-class Settings:
+class ConnectionSettings:
     """The settings with which a process connects to the broker."""
 
     url: str
@@ -53,7 +53,7 @@ class Settings:
         """
         return [
             Credentials(partial(self._to, url, connection_name), secrets_of(url))
-            for url in alternatives(self.url)
+            for url in split_cluster_url(self.url)
         ]
 
 
@@ -76,7 +76,7 @@ def wait_for(
 class Port:
     """The base class of the RabbitMQ ports. Each port has two connections."""
 
-    def __init__(self, settings: Settings, role: str) -> None:
+    def __init__(self, settings: ConnectionSettings, role: str) -> None:
         """Raises: BrokerUnreachable, AccessRefused, UserError."""
         self._changed = threading.Condition()
         self._topology = settings.topology
@@ -88,7 +88,7 @@ class Port:
         def link(title: str) -> Link:
             hosts = settings.credentials(title)
             new_link = Link(hosts, title, self._fail, self._changed, refusals)
-            new_link.attach(Renewal(new_link, refusals).link_up)
+            new_link.attach(TokenRenewal(new_link, refusals).link_up)
             return new_link
 
         self._consuming = link(f"{name} consuming")

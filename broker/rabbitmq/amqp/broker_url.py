@@ -35,7 +35,7 @@ from urllib.parse import SplitResult, parse_qsl, unquote, urlencode, urlsplit, u
 import pika
 from pika.credentials import ExternalCredentials, PlainCredentials
 
-from fluffle.base.errors import UserError, nearest
+from fluffle.base.errors import UserError, closest_name
 from fluffle.broker.errors import InvalidUrl
 from fluffle.broker.rabbitmq.amqp.http_proxy import Proxy, ProxyParameters
 from fluffle.broker.rabbitmq.amqp.oauth_token import token_of
@@ -68,7 +68,7 @@ _FILES = ("cacertfile", "certfile", "keyfile", "password_file", "proxy_password_
 _MECHANISMS = ("plain", "external")
 
 
-def alternatives(url: str) -> list[str]:
+def split_cluster_url(url: str) -> list[str]:
     """Splits the address of a broker with several hosts: returns one URL for each host.
 
     The address has several URLs or several hosts, with commas between them:
@@ -165,7 +165,7 @@ def secrets_of(url: str) -> tuple[Path, ...]:
 
 def authority_of(url: str) -> Path | None:
     """Returns the URL's ``cacertfile``; None if the system's authorities apply."""
-    file = _query(alternatives(url)[0]).get("cacertfile")
+    file = _query(split_cluster_url(url)[0]).get("cacertfile")
     return Path(file) if file else None
 
 
@@ -212,7 +212,7 @@ def _query(url: str) -> dict[str, str]:
         ) from None
     for name, value in query.items():
         if name not in _KNOWN:
-            near = nearest(name, _KNOWN)
+            near = closest_name(name, _KNOWN)
             meant = (
                 f"did you mean {near}?" if near else f"the known parameters are {', '.join(_KNOWN)}"
             )
@@ -227,7 +227,7 @@ def _query(url: str) -> dict[str, str]:
     return query
 
 
-def completed(
+def add_url_parameters(
     url: str,
     ca: Path | None = None,
     cert: Path | None = None,
@@ -241,10 +241,10 @@ def completed(
 
     Raises: UserError, for example if the password's file is missing.
     """
-    urls = alternatives(url)
+    urls = split_cluster_url(url)
     if len(urls) > 1:
         files = ca, cert, key, password, proxy, proxy_password
-        return ",".join(completed(alternative, *files) for alternative in urls)
+        return ",".join(add_url_parameters(alternative, *files) for alternative in urls)
     parts = _parts(url)
     paths = {"cacertfile": ca, "certfile": cert, "keyfile": key}
     if password is not None and parts.password is None:

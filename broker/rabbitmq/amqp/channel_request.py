@@ -14,7 +14,7 @@ from fluffle.broker.rabbitmq.amqp.robust_channel import ACCESS_REFUSED, NOT_FOUN
 Command = Callable[[Channel, Callable[[object], None]], object]
 
 
-class Request(RobustChannel):
+class ChannelRequest(RobustChannel):
     """Sends its command on each new channel, until the broker has answered."""
 
     def __init__(self, link: Link, command: Command) -> None:

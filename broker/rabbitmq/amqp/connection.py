@@ -21,14 +21,14 @@ from fluffle.base.errors import UserError
 from fluffle.broker.errors import BrokerAway
 from fluffle.broker.rabbitmq.amqp.credentials import Credentials, Refusals
 from fluffle.broker.rabbitmq.amqp.error_messages import (
+    channel_limit_error,
     describe,
-    no_channels,
-    no_queue_type,
+    queue_type_error,
     refusal_of,
     root_cause,
 )
 from fluffle.broker.rabbitmq.amqp.http_proxy import proxy_variable, services
-from fluffle.broker.rabbitmq.amqp.pika_internals import Connection
+from fluffle.broker.rabbitmq.amqp.pika_internals import TolerantConnection
 
 _log = logging.getLogger(__name__)
 #: The length of a period in seconds. While a broker cannot be reached, the log shows only a few
@@ -61,7 +61,7 @@ class Backoff:
         self._failures = 0
 
 
-def where_of(hosts: Sequence[pika.URLParameters]) -> str:
+def describe_hosts(hosts: Sequence[pika.URLParameters]) -> str:
     """Returns a text with the hosts, their ports and their common virtual host."""
     places = ", ".join(f"{host.host}:{host.port}" for host in hosts)
     return f"{places}, virtual host {hosts[0].virtual_host}"
@@ -101,7 +101,7 @@ class Link:
         self._turn = 0
         #: The parameters of the last attempt.
         self.parameters = self.credentials.current()
-        self._everywhere = where_of([host.current() for host in hosts])
+        self._everywhere = describe_hosts([host.current() for host in hosts])
         self.connection: pika.SelectConnection | None = None
         #: The server's version; empty before the first connection.
         self.server_version = ""
@@ -121,7 +121,7 @@ class Link:
     @property
     def where(self) -> str:
         """The host of the present connection or of the last attempt."""
-        return where_of([self.parameters])
+        return describe_hosts([self.parameters])
 
     @property
     def credentials(self) -> Credentials:
@@ -242,15 +242,15 @@ class Link:
             except UserError as error:
                 self._refuse(error)
                 return
-            Connection(
+            TolerantConnection(
                 self.parameters,
-                on_open_callback=self._opened,
-                on_open_error_callback=self._not_opened,
-                on_close_callback=self._lost,
+                on_open_callback=self._on_open,
+                on_open_error_callback=self._on_open_error,
+                on_close_callback=self._on_connection_lost,
                 custom_ioloop=services(self.parameters, self._loop),
             )
 
-    def _opened(self, connection: pika.SelectConnection) -> None:
+    def _on_open(self, connection: pika.SelectConnection) -> None:
         if self._closing:
             connection.close()
             return
@@ -260,13 +260,13 @@ class Link:
         self.server_version = str((connection.server_properties or {}).get("version", ""))
         self._refusals.over()
         self._settled.set()
-        self.later(HOLDS_S, lambda: self._held(connection))
+        self.later(HOLDS_S, lambda: self._reset_backoff(connection))
         connection.add_on_connection_blocked_callback(partial(self._blocked, True))
         connection.add_on_connection_unblocked_callback(partial(self._blocked, False))
         for link_up in self._on_up:
             link_up()
 
-    def _held(self, connection: pika.SelectConnection) -> None:
+    def _reset_backoff(self, connection: pika.SelectConnection) -> None:
         """If this connection still exists after ``HOLDS_S``, return to short pauses between
         attempts. A new connection alone does not shorten the pauses, because a broker that ends
         connections immediately would then get too many attempts.
@@ -276,14 +276,14 @@ class Link:
             self._backoff.reset()
             self._refused_backoff.reset()
 
-    def _not_opened(self, _connection: object, error: BaseException) -> None:
+    def _on_open_error(self, _connection: object, error: BaseException) -> None:
         cause = root_cause(error)
         self._last_error = describe(cause, self.parameters.credentials)
         refusal = refusal_of(cause, self.where, self.parameters.credentials)
         if refusal is not None:
             self._refuse(refusal)
             return
-        self._again(f"no connection to {self.where} ({self._last_error})")
+        self._schedule_reconnect(f"no connection to {self.where} ({self._last_error})")
 
     def _refuse(self, refusal: UserError) -> None:
         """If ``open`` still waits, let it raise this error. Otherwise, log the reason and retry."""
@@ -305,21 +305,21 @@ class Link:
         else:
             self.later(min(left, _LOOK_S), lambda: self._wait(until))
 
-    def _lost(self, _connection: object, error: BaseException) -> None:
+    def _on_connection_lost(self, _connection: object, error: BaseException) -> None:
         self.connection = None
-        refusal = no_channels(error, self.where, self.parameters.credentials)
+        refusal = channel_limit_error(error, self.where, self.parameters.credentials)
         if self._closing:
             self._loop.stop()
-        elif lack := no_queue_type(error, self.where):
+        elif lack := queue_type_error(error, self.where):
             self.fail(lack)
         elif refusal is None:
-            self._again(f"connection to {self.where} lost ({describe(error)})")
+            self._schedule_reconnect(f"connection to {self.where} lost ({describe(error)})")
         elif self._has_held:  # perhaps the broker still counts an old connection's channels
             self._refuse(refusal)
         else:
             self.fail(refusal)
 
-    def _again(self, what: str) -> None:
+    def _schedule_reconnect(self, what: str) -> None:
         if not self._closing:
             self._turn += 1
             # Pause only after all hosts were tried, because another one may work.

@@ -23,8 +23,8 @@ from pika.spec import Basic, BasicProperties
 
 from fluffle.broker.rabbitmq.amqp import message_properties
 from fluffle.broker.rabbitmq.amqp.connection import Link
-from fluffle.broker.rabbitmq.amqp.pika_internals import Assembler, Cut, bound
-from fluffle.broker.rabbitmq.amqp.robust_channel import Declares, RobustChannel
+from fluffle.broker.rabbitmq.amqp.pika_internals import Assembler, OversizedBody, limit_body_size
+from fluffle.broker.rabbitmq.amqp.robust_channel import Declarer, RobustChannel
 from fluffle.broker.transport import Delivery, Envelope
 from fluffle.schemas.codec import MAX_MESSAGE_BYTES
 
@@ -62,7 +62,7 @@ class Consumer(RobustChannel):
         on_message: Callable[[Envelope], object] | None = None,
         on_ready: Callable[[], None] = lambda: None,
         on_cancelled: Callable[[], None] = lambda: None,
-        declares: Declares | None = None,
+        declares: Declarer | None = None,
     ) -> None:
         """queue: a function that declares what a new channel needs, and returns the queue's name.
         prefetch: how many messages may be unacked.
@@ -168,7 +168,7 @@ class Consumer(RobustChannel):
 
     def opened(self, channel: Channel) -> None:
         """Declare the queue on a new channel, and subscribe to it."""
-        self._assembler = bound(channel, self._largest)
+        self._assembler = limit_body_size(channel, self._largest)
         self._name = self._queue(channel)
         self._resubscribe()
         is_work_queue = self._on_message is None and "x-stream-offset" not in self._arguments
@@ -209,11 +209,11 @@ class Consumer(RobustChannel):
                 channel.basic_cancel(self._subscription)
             self._subscription = ""
             self._left = 0.0
-            channel.basic_qos(prefetch_count=self._at_once)
+            channel.basic_qos(prefetch_count=self._prefetch_count)
             self._subscribe()
 
     @property
-    def _at_once(self) -> int:
+    def _prefetch_count(self) -> int:
         """How many messages of a subscription may be unacked."""
         return self._prefetch if self._ahead >= self._prefetch else max(1, self._ahead // 2)
 
@@ -221,12 +221,12 @@ class Consumer(RobustChannel):
         """Replace a full subscription, if the inbox has room for all messages of a new one."""
         with self.link.changed:
             endless = self._ahead >= self._prefetch
-            has_space = endless or len(self._inbox) + self._at_once <= self._ahead
+            has_space = endless or len(self._inbox) + self._prefetch_count <= self._ahead
             if self._left or not has_space or (channel := self.open_channel) is None:
                 return
             if self._subscription:
                 channel.basic_cancel(self._subscription)
-            self._left = math.inf if endless else self._at_once
+            self._left = math.inf if endless else self._prefetch_count
             self._subscription = channel.basic_consume(
                 self._name, self._arrived, arguments=self._arguments, callback=self._subscribed
             )
@@ -250,7 +250,7 @@ class Consumer(RobustChannel):
 
     def _subscribed(self, _frame: object) -> None:
         self.backoff.reset()
-        self.stands()
+        self.mark_working()
         self._on_ready()
 
     def _arrived(
@@ -258,7 +258,7 @@ class Consumer(RobustChannel):
     ) -> None:
         offset = message_properties.stream_offset(properties)
         receipt = _Receipt(channel, method.delivery_tag, method.consumer_tag, offset)
-        too_large = body.sha256 if isinstance(body, Cut) else ""
+        too_large = body.sha256 if isinstance(body, OversizedBody) else ""
         envelope = message_properties.envelope(properties, body, too_large)
         with self.link.changed:
             if self._on_message is not None:

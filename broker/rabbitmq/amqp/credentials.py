@@ -27,23 +27,23 @@ class Credentials:
         """read: returns the parameters, from the files. Raises: the errors of ``read``."""
         self._read = read
         self._files = files
-        self._stamp = self._look()
+        self._stamp = self._stat_files()
         self._parameters = read()
 
     def changed(self) -> bool:
         """Returns whether one of the files has changed since the parameters were read."""
-        return self._look() != self._stamp
+        return self._stat_files() != self._stamp
 
     def current(self) -> pika.URLParameters:
         """Returns the parameters. If files have changed, reads them again."""
-        stamp = self._look()
+        stamp = self._stat_files()
         if stamp != self._stamp:
             self._parameters = self._read()
             self._stamp = stamp
         return self._parameters
 
-    def _look(self) -> tuple[object, ...]:
-        return tuple(map(_of_file, self._files))
+    def _stat_files(self) -> tuple[object, ...]:
+        return tuple(map(_file_signature, self._files))
 
 
 class Refusals:
@@ -67,7 +67,7 @@ class Refusals:
         self._said.clear()
 
 
-def _of_file(path: Path) -> tuple[int, int, int] | None:
+def _file_signature(path: Path) -> tuple[int, int, int] | None:
     try:
         status = path.stat()
     except OSError:

@@ -102,7 +102,9 @@ def refusal_of(error: BaseException, where: str, credentials: object) -> UserErr
     return _refusal_of_tls(error, where) if isinstance(error, ssl.SSLError) else None
 
 
-def no_channels(error: BaseException, where: str, credentials: object) -> AccessRefused | None:
+def channel_limit_error(
+    error: BaseException, where: str, credentials: object
+) -> AccessRefused | None:
     """Returns the error if the user has reached the broker's limit for channels; otherwise None."""
     reply = str(getattr(error, "reply_text", ""))
     if getattr(error, "reply_code", None) != NOT_ALLOWED or "number of channels" not in reply:
@@ -114,7 +116,7 @@ def no_channels(error: BaseException, where: str, credentials: object) -> Access
     )
 
 
-def no_queue_type(error: BaseException, where: str) -> UserError | None:
+def queue_type_error(error: BaseException, where: str) -> UserError | None:
     """Returns the error if the broker has refused to make a stream or a quorum queue; else None."""
     reply = str(getattr(error, "reply_text", ""))
     flag = re.search(r"of type 'rabbit_(\w+)'.*feature flag is disabled", reply)
@@ -138,7 +140,7 @@ def unsupported_streams(where: str) -> str:
     )
 
 
-def overdue(where: str, credentials: object) -> str:
+def expired_token_text(where: str, credentials: object) -> str:
     """Returns an error text if the password is an expired token; else empty."""
     token = token_of(getattr(credentials, "password", None))
     if token is None or not (expiry := token.overdue):
@@ -148,7 +150,7 @@ def overdue(where: str, credentials: object) -> str:
 
 
 def _refused(where: str, credentials: object, user: str) -> AccessRefused:
-    if expired := overdue(where, credentials):
+    if expired := expired_token_text(where, credentials):
         return AccessRefused(expired)
     if token_of(getattr(credentials, "password", None)) is None:
         return WrongPassword(

@@ -73,6 +73,6 @@ def token_of(secret: object) -> Token | None:
     return Token(claims) if is_jwt else None
 
 
-def is_over(text: str | None) -> bool:
+def is_expiry_error(text: str | None) -> bool:
     """Returns whether this text is RabbitMQ's error for an expired token."""
     return any(words in (text or "") for words in _OVER)

@@ -28,7 +28,7 @@ _READ_BYTES = 16 * 1024
 _FRAME_BYTES = spec.FRAME_MAX_SIZE
 
 
-class Connection(pika.SelectConnection):  # type: ignore[misc]
+class TolerantConnection(pika.SelectConnection):  # type: ignore[misc]
     """A connection that does not end when a message has invalid properties. If the parameters name
     a proxy, the connection uses this proxy.
     """
@@ -65,14 +65,16 @@ class Connection(pika.SelectConnection):  # type: ignore[misc]
         return length, read
 
 
-class Cut(bytes):
+class OversizedBody(bytes):
     """Stands for a body that was too long. It is empty, but has the original body's hash."""
 
     sha256: str
 
 
 class Assembler(ContentFrameAssembler):  # type: ignore[misc]
-    """Joins the frames of a message. ``Cut`` replaces bodies of more than ``limit`` bytes."""
+    """Joins the frames of a message. ``OversizedBody`` replaces bodies of more than ``limit``
+    bytes.
+    """
 
     def __init__(self, limit: int) -> None:
         super().__init__()
@@ -93,22 +95,22 @@ class Assembler(ContentFrameAssembler):  # type: ignore[misc]
         self._body_fragments.clear()
         if message is None:
             return None
-        cut = Cut()
+        cut = OversizedBody()
         cut.sha256 = self._digest.hexdigest()
         self._digest = hashlib.sha256()
         return message[0], message[1], cut
 
 
-def bound(channel: Channel, limit: int) -> Assembler:
+def limit_body_size(channel: Channel, limit: int) -> Assembler:
     """Limit the bodies of messages that arrive on this new channel to ``limit`` bytes."""
     assembler = Assembler(limit)
     channel._content_assembler = assembler
     return assembler
 
 
-def bound_blocking(channel: BlockingChannel, limit: int) -> None:
-    """As ``bound``, for a channel of a ``BlockingConnection``."""
-    bound(channel._impl, limit)
+def limit_blocking_body_size(channel: BlockingChannel, limit: int) -> None:
+    """As ``limit_body_size``, for a channel of a ``BlockingConnection``."""
+    limit_body_size(channel._impl, limit)
 
 
 def server_properties(connection: pika.BlockingConnection) -> dict[str, Any]:
@@ -128,7 +130,7 @@ def abort(connection: pika.BlockingConnection) -> None:
         connection._impl._transport.abort()
 
 
-def socket_of(connection: Connection) -> socket.socket:
+def socket_of(connection: TolerantConnection) -> socket.socket:
     """Returns the socket of an open connection."""
     found: socket.socket = connection._transport._sock
     return found

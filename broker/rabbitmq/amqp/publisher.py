@@ -26,7 +26,7 @@ from fluffle.broker.errors import MessageTooLarge, Recalled
 from fluffle.broker.parts import MIN_PART_BYTES, PART_BYTES, TRIAL, Parts
 from fluffle.broker.rabbitmq.amqp.connection import Backoff, Link
 from fluffle.broker.rabbitmq.amqp.message_properties import properties
-from fluffle.broker.rabbitmq.amqp.robust_channel import Declares, RobustChannel
+from fluffle.broker.rabbitmq.amqp.robust_channel import Declarer, RobustChannel
 from fluffle.broker.topology import Route
 from fluffle.broker.transport import Envelope
 from fluffle.schemas.codec import MAX_BODY_BYTES, MAX_MESSAGE_BYTES, Buffer
@@ -88,7 +88,7 @@ class Publisher(RobustChannel):
         prepare: Callable[[Channel], object],
         user: str | None,
         check: Callable[[], None],
-        declares: Declares | None = None,
+        declares: Declarer | None = None,
     ) -> None:
         """prepare: a function that is called for every new channel. It declares the exchanges and
         queues that the messages need.
@@ -142,7 +142,7 @@ class Publisher(RobustChannel):
         Raises: MessageTooLarge, Recalled, and the errors of ``check``.
         """
         messages = (self._outgoing(route, envelope, expires_s, instead) for envelope in envelopes)
-        self._confirmed(messages, silent, lambda _: at_once, at_once)
+        self._publish_and_confirm(messages, silent, lambda _: at_once, at_once)
 
     def takes_parts(self, route: Route) -> bool:
         """Returns whether a queue receives parts on this route. An aggregator with too few rights
@@ -161,11 +161,11 @@ class Publisher(RobustChannel):
     def _reaches_queue(self, route: Route, envelope: Envelope) -> bool:
         trial = self._outgoing(route, envelope, needs_queue=False)
         with suppress(NoQueue):
-            self._confirmed([trial])
+            self._publish_and_confirm([trial])
             return True
         return False
 
-    def _confirmed(
+    def _publish_and_confirm(
         self,
         messages: Iterable[_Outgoing],
         silent: Callable[[], None] = lambda: None,
@@ -213,11 +213,11 @@ class Publisher(RobustChannel):
                 return True
             except MessageTooLarge:
                 pass  # the limit is known from now on
-        if not self.cuts(size):
+        if not self.needs_parts(size):
             raise _too_large(size, self.limit)
         return False
 
-    def cuts(self, size: int) -> bool:
+    def needs_parts(self, size: int) -> bool:
         """Returns whether a message of this size must be sent in parts. The answer depends on the
         broker's limit, which is known only after the broker has refused a message.
         """
@@ -252,7 +252,7 @@ class Publisher(RobustChannel):
 
         messages = (self._outgoing(route, part, needs_queue=needs_queue) for part in parts)
         try:
-            self._confirmed(messages, on_confirm=confirmed, at_once=self._parts_at_once)
+            self._publish_and_confirm(messages, on_confirm=confirmed, at_once=self._parts_at_once)
         except MessageTooLarge:
             return False
         return True
@@ -295,8 +295,8 @@ class Publisher(RobustChannel):
     def opened(self, channel: Channel) -> None:
         """On a new channel, declare what the messages need, and ask the broker for confirms."""
         self._prepare(channel)
-        channel.add_on_return_callback(self._returned)
-        channel.confirm_delivery(self._answered, callback=self._confirming)
+        channel.add_on_return_callback(self._on_return)
+        channel.confirm_delivery(self._answered, callback=self._on_confirm_mode)
 
     def lost(self, error: BaseException) -> None:
         """Send the unconfirmed messages again on the next channel, in the same order."""
@@ -347,13 +347,13 @@ class Publisher(RobustChannel):
             out.error = Recalled()
         self.link.changed.notify_all()
 
-    def _confirming(self, _frame: object) -> None:
+    def _on_confirm_mode(self, _frame: object) -> None:
         self._next_tag = 1
         with self.link.changed:
             self.ready = True
             self.link.changed.notify_all()
         if not self._astray:
-            self.stands()
+            self.mark_working()
         self._pump()
 
     def _pump(self) -> None:
@@ -373,7 +373,7 @@ class Publisher(RobustChannel):
         for out in waiting:
             channel.basic_publish(*out.route, out.body, out.properties, mandatory=True)
 
-    def _returned(
+    def _on_return(
         self, _channel: Channel, _method: object, properties: BasicProperties, _body: bytes
     ) -> None:
         """Record that no queue receives this message. The broker still confirms it afterwards."""
@@ -400,10 +400,10 @@ class Publisher(RobustChannel):
             if accepted:
                 self._refusals.reset()
                 self.link.changed.notify_all()
-                self._took()
+                self._prune_refused()
                 if not again:
                     self._astray = False
-                    self.stands()
+                    self.mark_working()
         if again:
             handle = self._unroutable if accepted else self._refused
             handle(again)
@@ -417,7 +417,7 @@ class Publisher(RobustChannel):
         """A queue is missing: declare it on a new channel, and publish the messages again."""
         self._astray = True
         for out in again:
-            self.miss(
+            self.report_missing(
                 f"no queue receives messages from the exchange {out.route[0]} yet; sending again "
                 "until a queue does"
             )
@@ -451,7 +451,7 @@ class Publisher(RobustChannel):
             self._repeat(outgoing)
         self._pump()
 
-    def _took(self) -> None:
+    def _prune_refused(self) -> None:
         if self._refused_ones:
             self._refused_ones = {out for out in self._refused_ones if not out.settled}
             if not self._refused_ones:

@@ -16,7 +16,7 @@ from pika.exceptions import ChannelClosedByBroker
 from fluffle.broker.errors import AccessRefused, TopologyMismatch
 from fluffle.broker.rabbitmq.amqp.connection import Backoff, Link
 from fluffle.broker.rabbitmq.amqp.error_messages import describe
-from fluffle.broker.rabbitmq.amqp.oauth_token import is_over
+from fluffle.broker.rabbitmq.amqp.oauth_token import is_expiry_error
 
 #: Reply codes that close a channel.
 ACCESS_REFUSED = 403
@@ -26,7 +26,7 @@ PRECONDITION_FAILED = 406
 _QUEUE_LIMIT = "queue limit in"
 
 
-class Declares(Protocol):
+class Declarer(Protocol):
     """Declares queues and exchanges on a channel, if the user has the permission."""
 
     def broken(
@@ -46,7 +46,7 @@ class RobustChannel:
     #: Whether a healthy run deletes this channel's queue, so that a cancellation is not logged.
     expects_deletion = False
 
-    def __init__(self, link: Link, declares: Declares | None = None) -> None:
+    def __init__(self, link: Link, declares: Declarer | None = None) -> None:
         """The link's ``fail`` is called with errors that a retry cannot fix (permissions,
         arguments).
 
@@ -58,7 +58,7 @@ class RobustChannel:
         self.backoff = Backoff(most=2.0)
         self._wanted = False
         #: Whether the channel has worked before.
-        self.has_stood = False
+        self.has_worked = False
         self._doubted = False
         #: Missing objects on the broker that were already logged.
         self._missed: set[str] = set()
@@ -78,7 +78,7 @@ class RobustChannel:
     def broken(self, channel: Channel, error: ChannelClosedByBroker) -> bool:
         """Handle a channel that the broker closed; returns False if the cause is unknown."""
         declares = self._declares
-        return declares is not None and declares.broken(channel, error, self.link, self.has_stood)
+        return declares is not None and declares.broken(channel, error, self.link, self.has_worked)
 
     def open(self) -> None:
         """Open the channel, and keep it open."""
@@ -98,15 +98,15 @@ class RobustChannel:
         if channel := self.open_channel:
             channel.close()
 
-    def miss(self, what: str) -> None:
+    def report_missing(self, what: str) -> None:
         """Log once that the broker lacks a queue or exchange, which another process must make."""
         if what not in self._missed:
             self._missed.add(what)
             self.link.warn(what)
 
-    def stands(self) -> None:
+    def mark_working(self) -> None:
         """Record that the channel works, so no queue or exchange is missing any more."""
-        self.has_stood = True
+        self.has_worked = True
         if self._missed:
             self._missed.clear()
             self.link.inform("the missing queue or exchange now exists on the broker")
@@ -142,26 +142,26 @@ class RobustChannel:
         self.lost(error)
         if not self.link.is_up or not self._wanted:
             return
-        if is_over(getattr(error, "reply_text", "")):
+        if is_expiry_error(getattr(error, "reply_text", "")):
             self.link.reconnect("the token has expired")  # the next one uses the newest token
             return
         if isinstance(error, ChannelClosedByBroker) and not self.broken(channel, error):
-            if error.reply_code == ACCESS_REFUSED and self.has_stood and not self._doubted:
+            if error.reply_code == ACCESS_REFUSED and self.has_worked and not self._doubted:
                 self._doubted = True  # a deleted user loses its permissions first
                 self.link.reconnect("permissions have changed")
                 return
-            fatal = _fatal(error, self.has_stood)
+            fatal = _fatal(error, self.has_worked)
             if fatal is not None:
                 self.link.fail(fatal)
                 return
             if error.reply_code == NOT_FOUND:
-                self.miss(_what_is_missing(error, self.has_stood))
+                self.report_missing(_what_is_missing(error, self.has_worked))
             else:
                 self.link.warn(_explain(error, self.needs_time))
         self.link.later(self.backoff.next(), lambda: self.open() if self._wanted else None)
 
 
-def _fatal(error: ChannelClosedByBroker, has_stood: bool) -> Exception | None:
+def _fatal(error: ChannelClosedByBroker, has_worked: bool) -> Exception | None:
     if error.reply_code == ACCESS_REFUSED:
         return AccessRefused(
             f"RabbitMQ refused a permission that Fluffle needs: {error.reply_text}. Check the "
@@ -183,7 +183,7 @@ def _fatal(error: ChannelClosedByBroker, has_stood: bool) -> Exception | None:
         )
     # If the channel has worked before, this is not an error: the broker may still count the queue
     # of a dead connection.
-    if _QUEUE_LIMIT in error.reply_text and not has_stood:
+    if _QUEUE_LIMIT in error.reply_text and not has_worked:
         return AccessRefused(
             f"RabbitMQ allows no more queues: {error.reply_text}. A federation needs eight "
             "queues, and one more for each worker, evaluator and site. Increase the limit "

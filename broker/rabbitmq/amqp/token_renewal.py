@@ -19,14 +19,14 @@ from pika.credentials import PlainCredentials
 from fluffle.base.errors import UserError
 from fluffle.broker.rabbitmq.amqp.connection import Link
 from fluffle.broker.rabbitmq.amqp.credentials import Refusals
-from fluffle.broker.rabbitmq.amqp.error_messages import overdue
+from fluffle.broker.rabbitmq.amqp.error_messages import expired_token_text
 from fluffle.broker.rabbitmq.amqp.oauth_token import token_of
 
 #: The time between two checks of the file, in seconds.
 _LOOK_S = 1.0
 
 
-class Renewal:
+class TokenRenewal:
     """Sends a new access token to the broker when the file with the token has changed. Does
     nothing if the connection's password is not a token. Only the I/O thread may use this object.
     """
@@ -41,12 +41,12 @@ class Renewal:
         used = self._link.parameters.credentials
         connection = self._link.connection
         if connection is not None and token_of(getattr(used, "password", None)) is not None:
-            self._later(connection, used)
+            self._schedule_check(connection, used)
 
-    def _later(self, connection: pika.SelectConnection, used: PlainCredentials) -> None:
-        self._link.later(_LOOK_S, lambda: self._look(connection, used))
+    def _schedule_check(self, connection: pika.SelectConnection, used: PlainCredentials) -> None:
+        self._link.later(_LOOK_S, lambda: self._check_credentials(connection, used))
 
-    def _look(self, connection: pika.SelectConnection, used: PlainCredentials) -> None:
+    def _check_credentials(self, connection: pika.SelectConnection, used: PlainCredentials) -> None:
         """Check the file. used: the credentials that the connection has now."""
         current = self._link.connection
         if current is None or current is not connection or not self._link.is_up:
@@ -60,6 +60,6 @@ class Renewal:
             if newest.password != used.password and token_of(newest.password) is not None:
                 current.update_secret(newest.password, "renewed", lambda _ok: self._refusals.over())
                 used = newest
-        if expiry := overdue(self._link.where, used):
+        if expiry := expired_token_text(self._link.where, used):
             self._refusals.say(expiry)
-        self._later(connection, used)
+        self._schedule_check(connection, used)

@@ -11,11 +11,11 @@ from typing import Any
 from pika.channel import Channel
 
 from fluffle.broker.rabbitmq.amqp.base_port import T, wait_for
-from fluffle.broker.rabbitmq.amqp.channel_request import Command, Request
+from fluffle.broker.rabbitmq.amqp.channel_request import ChannelRequest, Command
 from fluffle.broker.rabbitmq.amqp.connection import Link
 from fluffle.broker.rabbitmq.amqp.consumer import Consumer
 from fluffle.broker.rabbitmq.amqp.publisher import Publisher
-from fluffle.broker.rabbitmq.amqp.robust_channel import Declares
+from fluffle.broker.rabbitmq.amqp.robust_channel import Declarer
 from fluffle.broker.rabbitmq.leader.election import LeaderLock
 from fluffle.broker.rabbitmq.leader.topology_repair import Declarations
 from fluffle.broker.topology import Queue, Topology
@@ -26,7 +26,7 @@ ANSWER_S = 15.0
 
 
 @dataclass(frozen=True)
-class Lead:
+class LeaderContext:
     """What the leader's queues and streams share: connections, topology and the leader's lock."""
 
     consuming: Link
@@ -53,7 +53,7 @@ class Lead:
         """Send a command, and wait for the answer, also through an outage. Returns False if the
         user lacks the right, or the broker the object. Raises: the errors of ``check``.
         """
-        request = Request(self.consuming, command)
+        request = ChannelRequest(self.consuming, command)
         with self.changed:
             self.lock.follow(request)
             try:
@@ -63,7 +63,7 @@ class Lead:
         return bool(request.is_granted)
 
     def publisher(
-        self, prepare: Callable[[Channel], object], declares: Declares | None = None
+        self, prepare: Callable[[Channel], object], declares: Declarer | None = None
     ) -> Publisher:
         """Returns a new ``Publisher`` on the publishing connection."""
         publisher = Publisher(self.publishing, prepare, self.user, self.check, declares)
@@ -97,7 +97,7 @@ class Lead:
         with self.changed:
             self.lock.follow(reader)
             try:
-                self.wait_for(lambda: reader.has_stood, ANSWER_S)
+                self.wait_for(lambda: reader.has_worked, ANSWER_S)
                 yield
             finally:
                 self.lock.unfollow(reader)

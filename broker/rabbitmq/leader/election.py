@@ -83,8 +83,8 @@ class Probes(RobustChannel):
 
     def opened(self, channel: Channel) -> None:
         """On a new channel, ask the broker to confirm probes and to return undelivered ones."""
-        channel.add_on_return_callback(self._returned)
-        channel.confirm_delivery(self._answered)
+        channel.add_on_return_callback(self._on_return)
+        channel.confirm_delivery(self._on_confirm)
         self.backoff.reset()
 
     def lost(self, error: BaseException) -> None:
@@ -105,20 +105,20 @@ class Probes(RobustChannel):
         self._unconfirmed[self._sent] = probe
         channel.basic_publish(*self._queue.route, probe, BasicProperties(), mandatory=True)
 
-    def _returned(
+    def _on_return(
         self, _channel: Channel, _method: object, _properties: BasicProperties, body: bytes
     ) -> None:
         """Record that no queue receives this probe. The broker still confirms it afterwards."""
         self._astray.add(body)
 
-    def _answered(self, frame: Any) -> None:
+    def _on_confirm(self, frame: Any) -> None:
         """Report the probes that the broker has accepted or refused."""
         method = frame.method
         last = method.delivery_tag
         numbers = [n for n in self._unconfirmed if (n <= last if method.multiple else n == last)]
         for number in numbers:
             probe = self._unconfirmed.pop(number)
-            self.stands()
+            self.mark_working()
             self._settled(probe, isinstance(method, Basic.Ack) and probe not in self._astray)
             self._astray.discard(probe)
 
@@ -232,7 +232,7 @@ class LeaderLock(RobustChannel):
         if channel is not self.open_channel or self._tag is None:
             return
         self.backoff.reset()
-        self.stands()
+        self.mark_working()
         self._sent += 1
         probe = f"{self._me}:{self._sent}".encode()
         self._unseen.add(probe)
@@ -243,23 +243,23 @@ class LeaderLock(RobustChannel):
 
     def _settled(self, probe: bytes, in_queue: bool) -> None:
         """Pass on the result of a probe. Called in the thread of the link that sends the probes."""
-        self.link.call(lambda: self._sought(probe, in_queue))
+        self.link.call(lambda: self._on_probe_result(probe, in_queue))
 
-    def _sought(self, probe: bytes, in_queue: bool) -> None:
+    def _on_probe_result(self, probe: bytes, in_queue: bool) -> None:
         """Handle the result of a probe that was sent."""
         if not in_queue:
             self._unseen.discard(probe)
             self._bind()
         elif probe in self._unseen and self._tag is not None and (channel := self.open_channel):
             patience = _SURELY_ARRIVES_S if self.held else _ARRIVES_S
-            missed = partial(self._missed_one, channel, probe)
+            missed = partial(self._on_probe_overdue, channel, probe)
             # Begin to measure the time when this request is answered. The answer comes on the same
             # connection as the probe, so hundreds of megabytes of updates can delay both.
             channel.basic_qos(
                 prefetch_count=0, callback=lambda _: self.link.later(patience, missed)
             )
 
-    def _missed_one(self, channel: Channel | None, probe: bytes) -> None:
+    def _on_probe_overdue(self, channel: Channel | None, probe: bytes) -> None:
         """Check an overdue probe. If it still has not arrived, another consumer is active."""
         if channel is not self.channel or self._tag is None or probe not in self._unseen:
             return

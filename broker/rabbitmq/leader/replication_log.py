@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable
 
 from fluffle.broker.rabbitmq.amqp.base_port import wait_for
 from fluffle.broker.rabbitmq.amqp.consumer import Consumer
-from fluffle.broker.rabbitmq.leader.context import Lead
+from fluffle.broker.rabbitmq.leader.context import LeaderContext
 from fluffle.broker.rabbitmq.leader.topology_repair import OptionalQueue
 from fluffle.broker.transport import Envelope
 
@@ -22,7 +22,7 @@ _AHEAD = 32
 class RabbitMQLog:
     """The log of one federation's ledger."""
 
-    def __init__(self, lead: Lead, after: int, check: Callable[[], None]) -> None:
+    def __init__(self, lead: LeaderContext, after: int, check: Callable[[], None]) -> None:
         """after: the place of the last message to skip.
         check: a function that is called while a reader waits, and may raise an error to end the
         wait. An aggregator can also read the log while it does not lead.

@@ -20,7 +20,7 @@ from fluffle.broker.rabbitmq.leader.topology_repair import OptionalQueue
 from fluffle.broker.topology import Topology
 
 
-class Board(RobustChannel):
+class StatusStream(RobustChannel):
     """Publishes the state of a run for programs that show it. The board has its own channel, so
     that a refusal by the broker does not affect other messages.
     """

@@ -1,6 +1,6 @@
 """The topology of a federation: the leader declares it, and repairs it if a part was deleted.
 
-RabbitMQ does not report a deleted exchange or binding, so the caretaker checks every few
+RabbitMQ does not report a deleted exchange or binding, so this object checks every few
 seconds.
 
 On some brokers, only the operators may declare queues and exchanges::
@@ -100,11 +100,11 @@ class Declarations:
         for exchange in self.topology.exchanges:
             channel.exchange_declare(exchange, passive=True)
         for queue in self.topology.shared:
-            channel.queue_declare(queue.name, passive=True, callback=self._seen)
+            channel.queue_declare(queue.name, passive=True, callback=self._record_depth)
         if self._refused is None:
             self._bind(channel)
 
-    def _seen(self, frame: Any) -> None:
+    def _record_depth(self, frame: Any) -> None:
         method = frame.method
         prefix = f"{self.topology.federation}."
         name = str(method.queue).removeprefix(prefix)
@@ -188,7 +188,7 @@ class OptionalQueue:
         return True
 
 
-class Caretaker(RobustChannel):
+class TopologyRepair(RobustChannel):
     """Keeps the federation's queues and exchanges in place. If a queue or exchange is missing, the
     broker closes this channel, and the next channel declares the missing object again.
     """
@@ -210,10 +210,10 @@ class Caretaker(RobustChannel):
     def _declared(self, channel: Channel) -> None:
         """Called when the broker has accepted all declarations: begin the regular checks."""
         self.backoff.reset()
-        self.stands()
-        self.link.later(_LOOK_S, lambda: self._look(channel))
+        self.mark_working()
+        self.link.later(_LOOK_S, lambda: self._poll_topology(channel))
 
-    def _look(self, channel: Channel) -> None:
+    def _poll_topology(self, channel: Channel) -> None:
         if channel.is_open:
             self._declarations.look(channel)
-            self.link.later(_LOOK_S, lambda: self._look(channel))
+            self.link.later(_LOOK_S, lambda: self._poll_topology(channel))

@@ -28,9 +28,9 @@ from fluffle.broker.rabbitmq.amqp.connection import Link
 from fluffle.broker.rabbitmq.amqp.consumer import Consumer
 from fluffle.broker.rabbitmq.amqp.publisher import NoQueue, Publisher
 from fluffle.broker.rabbitmq.amqp.robust_channel import ACCESS_REFUSED
-from fluffle.broker.rabbitmq.leader.context import Lead
+from fluffle.broker.rabbitmq.leader.context import LeaderContext
 from fluffle.broker.topology import Topology
-from fluffle.broker.transfer_meter import Meter
+from fluffle.broker.transfer_meter import TransferMeter
 from fluffle.broker.transport import ASK_AGAIN_S, Envelope
 
 #: Headers of a request: the worker's queue, and ``REQUEST.NUMBER``.
@@ -49,7 +49,7 @@ _SILENT_S = 300.0
 class StateSender:
     """The leader's side."""
 
-    def __init__(self, lead: Lead) -> None:
+    def __init__(self, lead: LeaderContext) -> None:
         self._lead = lead
         self._exchange = lead.topology.states
         self._may_declare = False
@@ -111,7 +111,7 @@ class _Wait:
     #: Whether the present attempt has brought a part.
     is_answered: bool = False
     received: ReceivedParts | None = None
-    meter: Meter | None = None
+    meter: TransferMeter | None = None
     answer: Envelope | None = None
 
 
@@ -132,7 +132,7 @@ class StateReceiver(Consumer):
             self._declare,
             _AT_ONCE,
             largest=MAX_PART_BYTES,
-            on_message=self._got,
+            on_message=self._receive_part,
             on_ready=self._listen,
         )
         self._topology = topology
@@ -149,7 +149,7 @@ class StateReceiver(Consumer):
         self._is_attached = False
 
     @property
-    def meters(self) -> list[Meter]:
+    def meters(self) -> list[TransferMeter]:
         """The downloads that have begun. Needs no lock."""
         return [wait.meter for wait in [*self._waits.values()] if wait.meter]
 
@@ -249,7 +249,7 @@ class StateReceiver(Consumer):
             wait.is_answered = False
         self.link.changed.notify_all()
 
-    def _got(self, part: Envelope) -> None:
+    def _receive_part(self, part: Envelope) -> None:
         self._heard_at = time.monotonic()
         parts = Parts.of(part.headers)
         wait = None if parts is None else self._waits.get(parts.name.partition(".")[0])
@@ -258,7 +258,7 @@ class StateReceiver(Consumer):
         if wait.received is None or wait.meter is None or wait.received.parts.name != parts.name:
             # The leader sends one answer after the other, so an earlier one has broken off.
             wait.received = ReceivedParts(parts, InMemory)
-            wait.meter = Meter("downloading", parts.size, wait.meter)
+            wait.meter = TransferMeter("downloading", parts.size, wait.meter)
         wait.is_answered = True
         wait.received.add(part)
         wait.meter.add(part.size)

@@ -21,12 +21,12 @@ from fluffle.broker.transport import Envelope
 from fluffle.schemas import GlobalModel, Tensors, decode, tensors_sha256
 from fluffle.schemas.codec import Buffer
 from fluffle.schemas.weights.model_differences import (
-    can_follow,
+    apply_difference,
+    can_diff,
     difference,
-    first_useful,
-    put_together,
+    useful_chain_start,
 )
-from fluffle.schemas.weights.rounded_model import packed
+from fluffle.schemas.weights.rounded_model import pack_model
 
 #: Headers of a notice: the hash of the model's levels, and the places of the last differences.
 LEVELS = "parts_levels_sha256"
@@ -37,7 +37,7 @@ _PLACE = re.compile(r"(\w+):(\w+):([1-9][0-9]{0,9}):([0-9]{1,18}):([1-9][0-9]{0,
 
 
 @dataclass(frozen=True)
-class Base:
+class BaseLevels:
     """A model's levels, to which the next difference is added."""
 
     tensors: Tensors
@@ -56,42 +56,44 @@ class _Difference:
         return f"{self.base_sha256[:_DIGITS]}:{one.name}:{one.size}:{one.offset}:{one.length}"
 
 
-class Chain:
+class DifferenceChain:
     """The leader's side. It needs one thread at a time."""
 
     def __init__(self, stream: PartsStream, put: Callable[[Envelope], Parts]) -> None:
         """put: writes a message to this stream."""
         self._stream = stream
         self._put = put
-        self._base: Base | None = None
+        self._base: BaseLevels | None = None
         self._differences: list[_Difference] = []
 
     def extend(self, model: GlobalModel) -> dict[str, int | str]:
         """Write this model's difference and the whole model. Returns the headers of its notice."""
-        levels = packed(model).tensors
+        levels = pack_model(model).tensors
 
         def put(base: Tensors | None) -> Parts:
             sent = model.model_copy(update={"tensors": difference(levels, base)})
             return self._put(Envelope.of(sent))
 
         chain = []
-        if self._base and can_follow(levels, self._base.tensors):
+        if self._base and can_diff(levels, self._base.tensors):
             start = self._stream.written
             newest = _Difference(self._base.sha256, put(self._base.tensors), start)
             chain = [*self._differences, newest]
             if len(chain) > 1 and chain[-2].base_sha256 == newest.base_sha256:
                 del chain[-2]  # it is empty, as after each missed deadline
-        self._base = Base(levels, tensors_sha256(levels))
+        self._base = BaseLevels(levels, tensors_sha256(levels))
         whole = put(None)
         if any(one.parts.offset >= whole.offset for one in chain):
             chain = []  # the stream is a new one, in which a reader would wait for these places
         chain = [one for one in chain if self._stream.written - one.start < self._stream.keeps]
-        self._differences = chain[first_useful([one.parts.size for one in chain], whole.size) :]
+        self._differences = chain[
+            useful_chain_start([one.parts.size for one in chain], whole.size) :
+        ]
         places = " ".join(map(str, self._differences))
         return whole.headers() | {LEVELS: self._base.sha256, CHAIN: places}
 
 
-def differences_after(base: Base | None, notice: Envelope) -> list[Parts]:
+def differences_after(base: BaseLevels | None, notice: Envelope) -> list[Parts]:
     """Returns the places of the differences from this base to the notice's model, if it has any."""
     needed: list[Parts] = []
     for digits, name, *numbers in reversed(_PLACE.findall(str(notice.headers.get(CHAIN, "")))):
@@ -101,14 +103,16 @@ def differences_after(base: Base | None, notice: Envelope) -> list[Parts]:
     return []
 
 
-def assembled(notice: Envelope, bodies: Sequence[Buffer], base: Base | None) -> Base:
+def assemble_levels(
+    notice: Envelope, bodies: Sequence[Buffer], base: BaseLevels | None
+) -> BaseLevels:
     """Returns the levels of the notice's model, from the whole model or from differences to
     ``base``. Raises: ValueError or DecodeError if the result is not this model.
     """
     levels = base.tensors if base else {}
     for body in bodies:
-        levels = put_together(decode(body).payload or {}, levels or None)
+        levels = apply_difference(decode(body).payload or {}, levels or None)
     sha256 = tensors_sha256(levels)
     if sha256 != notice.headers[LEVELS]:
         raise ValueError("its hash is not the one that the aggregator has named")
-    return Base(levels, sha256)
+    return BaseLevels(levels, sha256)

@@ -11,21 +11,29 @@ from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 
 from fluffle.base.sizes import MIB
-from fluffle.broker.memory_queues import Newest, Order
-from fluffle.broker.parts import AHEAD, EXACT, SIZE, InMemory, Parts, ReceivedParts, joined
+from fluffle.broker.memory_queues import NewestModelQueue, Order
+from fluffle.broker.parts import (
+    AHEAD,
+    EXACT,
+    SIZE,
+    InMemory,
+    Parts,
+    ReceivedParts,
+    reassemble_message,
+)
 from fluffle.broker.rabbitmq.amqp.connection import Link
 from fluffle.broker.rabbitmq.transfers.model_differences import (
     LEVELS,
-    Base,
-    assembled,
+    BaseLevels,
+    assemble_levels,
     differences_after,
 )
 from fluffle.broker.rabbitmq.transfers.parts_download import Download, Peek
 from fluffle.broker.rabbitmq.transfers.slow_downloads import moved_to, position
-from fluffle.broker.transfer_meter import Meter
+from fluffle.broker.transfer_meter import TransferMeter
 from fluffle.broker.transport import WEIGHTS, Envelope
 from fluffle.schemas import DecodeError
-from fluffle.schemas.wire.transfer_progress import Progress
+from fluffle.schemas.wire.transfer_progress import TransferProgress
 
 #: The time between two positions of a download, in seconds.
 _POSITION_S = 2.0
@@ -38,12 +46,12 @@ _AHEAD_SPEED = 16 * MIB
 @dataclass
 class _Fetch:
     download: Download
-    meter: Meter
+    meter: TransferMeter
     #: None while the worker reads ahead of the notice.
     notice: Envelope | None
     reported_at: float
     #: The model to which the downloaded differences are added; None for a whole model.
-    base: Base | None
+    base: BaseLevels | None
     #: The differences that follow the present download, and the bodies that have arrived.
     later: list[Parts]
     bodies: list[memoryview] = field(default_factory=list)
@@ -54,13 +62,13 @@ class _Fetch:
         return self.download.received.parts
 
 
-class ModelsInParts:
+class ModelReceiver:
     """Downloads one model at a time. Hold ``link.changed`` to use this object."""
 
     def __init__(self, link: Link, stream: str, emit: Callable[[Envelope], None]) -> None:
         """emit: sends a message to the leader, which may be lost."""
         #: The newest model, or its notice.
-        self.announced = Newest()
+        self.announced = NewestModelQueue()
         #: The size of all models, notices and parts that have arrived.
         self.bytes_down = 0
         self.wants_exact = False
@@ -68,17 +76,17 @@ class ModelsInParts:
         self._stream = stream
         self._emit = emit
         self._id = secrets.token_hex(8)
-        self._whole = Newest()
-        self._base: Base | None = None
+        self._whole = NewestModelQueue()
+        self._base: BaseLevels | None = None
         self._fetch: _Fetch | None = None
         #: The meter of the last download, until a download ends.
-        self._meter: Meter | None = None
+        self._meter: TransferMeter | None = None
         #: Where the next model will begin in the stream, if reading ahead pays.
         self._next_offset: int | None = None
         self._peek: Peek | None = None
 
     @property
-    def progress(self) -> Progress | None:
+    def progress(self) -> TransferProgress | None:
         """How far the present download is; None if there is none, or if it stands still."""
         fetch = self._fetch
         if fetch is None or fetch.notice is None or fetch.download.is_gone:
@@ -87,7 +95,7 @@ class ModelsInParts:
 
     @property
     def furthest(self) -> int:
-        """As ``Progress.furthest``. It stays when a download stands still."""
+        """As ``TransferProgress.furthest``. It stays when a download stands still."""
         meter = self._meter
         return meter.furthest if meter else 0
 
@@ -125,7 +133,7 @@ class ModelsInParts:
     def forget(self, envelope: Envelope) -> None:
         """As ``WorkerPort.forget_model``."""
         if envelope is self._whole.envelope and self._whole.order == self.announced.order:
-            self.announced = Newest()
+            self.announced = NewestModelQueue()
         self.announced.forget(envelope)
         self._whole.forget(envelope)
         if self.announced.envelope is None:
@@ -135,7 +143,7 @@ class ModelsInParts:
         """As ``WorkerPort.drop_download``. A model that has arrived whole cannot come again."""
         self._base = None
         if self._whole.envelope is not self.announced.envelope:
-            self._whole = Newest()
+            self._whole = NewestModelQueue()
 
     def read_ahead(self) -> None:
         """Fetch the next version while the ledger still stores it, if this pays."""
@@ -144,7 +152,7 @@ class ModelsInParts:
             self._next_offset = None
             self._link.call(self._peek.open)
 
-    def go_on(self) -> None:
+    def resume_download(self) -> None:
         """After a reconnect, continue the download. Only for the I/O thread."""
         if self._fetch is not None:
             self._fetch.download.link_up()
@@ -163,7 +171,7 @@ class ModelsInParts:
             model = whole.model()
             if head and model:
                 content = notice.message().model_copy(update={"tensors": model.tensors})
-                self._whole.offer(joined(notice, content))
+                self._whole.offer(reassemble_message(notice, content))
 
     def _want(self, notice: Envelope, parts: Parts) -> None:
         fetch = self._fetch
@@ -192,7 +200,7 @@ class ModelsInParts:
         needed = differences or [parts]
         base = self._base if differences else None
         download = self._download(needed[0])
-        self._meter = Meter("downloading", sum(one.size for one in needed), self._meter)
+        self._meter = TransferMeter("downloading", sum(one.size for one in needed), self._meter)
         self._fetch = _Fetch(download, self._meter, notice, time.monotonic(), base, needed[1:])
 
     def _download(self, parts: Parts) -> Download:
@@ -229,18 +237,20 @@ class ModelsInParts:
             arguments = fetch, fetch.notice
             threading.Thread(target=self._unpack, args=arguments, daemon=True).start()
         else:
-            self._hand_over(joined(fetch.notice, fetch.bodies[0]))
+            self._hand_over(reassemble_message(fetch.notice, fetch.bodies[0]))
             self._plan_ahead(fetch)
 
     def _unpack(self, fetch: _Fetch, notice: Envelope) -> None:
         base = None
         try:
-            base = assembled(notice, fetch.bodies, fetch.base)
-            model = joined(notice, notice.message().model_copy(update={"tensors": base.tensors}))
+            base = assemble_levels(notice, fetch.bodies, fetch.base)
+            model = reassemble_message(
+                notice, notice.message().model_copy(update={"tensors": base.tensors})
+            )
         except (ValueError, DecodeError, MemoryError) as error:
             remedy = "takes the whole model" if fetch.base else "waits for the next one"
             self._link.warn(f"a model cannot be put together ({error}), so this process {remedy}")
-            model = joined(notice, b"")
+            model = reassemble_message(notice, b"")
         with self._link.changed:
             if self._fetch is fetch:
                 self._fetch = None

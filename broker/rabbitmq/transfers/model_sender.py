@@ -10,17 +10,17 @@ import logging
 from concurrent.futures import Future, ThreadPoolExecutor
 from functools import partial
 
-from fluffle.broker.memory_queues import Newest
+from fluffle.broker.memory_queues import NewestModelQueue
 from fluffle.broker.parts import EXACT, Parts, is_large, notice_of
 from fluffle.broker.rabbitmq.amqp.publisher import SILENT_S, Publisher
-from fluffle.broker.rabbitmq.leader.context import Lead
-from fluffle.broker.rabbitmq.transfers.model_differences import Chain
+from fluffle.broker.rabbitmq.leader.context import LeaderContext
+from fluffle.broker.rabbitmq.transfers.model_differences import DifferenceChain
 from fluffle.broker.rabbitmq.transfers.parts_stream import PartsStream
 from fluffle.broker.rabbitmq.transfers.slow_downloads import SlowDownloads
 from fluffle.broker.topology import STORE
 from fluffle.broker.transport import WEIGHTS, Envelope
 from fluffle.schemas import GlobalModel, tensors_sha256
-from fluffle.schemas.weights.rounded_model import is_rounded, packed
+from fluffle.schemas.weights.rounded_model import is_rounded, pack_model
 
 _log = logging.getLogger(__name__)
 
@@ -33,16 +33,16 @@ _MANY_PARTS = 256
 _Places = dict[str, int | str]
 
 
-class ModelStore:
+class ModelSender:
     """Publishes global models, one at a time, and finds the newest published model."""
 
-    def __init__(self, lead: Lead, publisher: Publisher) -> None:
+    def __init__(self, lead: LeaderContext, publisher: Publisher) -> None:
         """publisher: sends models that fit into one message, and the notices of larger ones."""
         self._lead = lead
         self._publisher = publisher
         self._parts = PartsStream(lead, lead.topology.model_parts)
         self.slow_downloads = SlowDownloads(self._parts)
-        self._chain = Chain(self._parts, self._put)
+        self._chain = DifferenceChain(self._parts, self._put)
         #: The name of the model whose parts are sent early, and the future place of these parts.
         self._ahead: tuple[str, Future[_Places | None]] | None = None
         self._beside = ThreadPoolExecutor(1, "model parts")
@@ -55,7 +55,7 @@ class ModelStore:
 
     def latest(self, timeout_s: float = 2.0) -> Envelope | None:
         """Returns the newest published model; None if there is none."""
-        newest = Newest()
+        newest = NewestModelQueue()
         last_order = None
 
         def arrived() -> bool:
@@ -75,7 +75,7 @@ class ModelStore:
         """Begin to send a model's parts, if it is large."""
         if self._clears_before(envelope):
             return  # the models in the stream are needed until the ledger has this version
-        if is_large(envelope) or self._publisher.cuts(envelope.size):
+        if is_large(envelope) or self._publisher.needs_parts(envelope.size):
             self._ahead = (
                 envelope.message_id,
                 self._beside.submit(self._put_if_large, envelope, True),
@@ -119,12 +119,14 @@ class ModelStore:
             if model.plan.bits == "auto":
                 places = self._chain.extend(model)
             else:
-                places = self._put(Envelope.of(packed(model)), ahead).headers()
+                places = self._put(Envelope.of(pack_model(model)), ahead).headers()
             if model.plan.evaluation.every_updates:
                 exact = self._put(envelope).headers()
                 places |= {EXACT + key: value for key, value in exact.items()}
             return places
-        if self._publisher.cuts(envelope.size) or (is_large(envelope) and self._parts.exists()):
+        if self._publisher.needs_parts(envelope.size) or (
+            is_large(envelope) and self._parts.exists()
+        ):
             return self._put(envelope, ahead).headers()
         return None
 
@@ -147,9 +149,11 @@ class ModelStore:
         names = self._lead.topology
         everybody = (names.global_model, "")
         store = (names.assign, STORE)
-        self._publisher.publish(everybody, [envelope], instead=store, silent=self._say_silent)
+        self._publisher.publish(
+            everybody, [envelope], instead=store, silent=self._log_missing_confirm
+        )
 
-    def _say_silent(self) -> None:
+    def _log_missing_confirm(self) -> None:
         """Log a missing confirm. On 3.x, a stream may stop confirming after a node's death."""
         if self._publisher.ready:
             _log.warning(

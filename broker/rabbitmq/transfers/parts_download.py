@@ -35,7 +35,7 @@ class Download(Consumer):
             lambda _channel: stream,
             _AT_ONCE,
             largest=MAX_PART_BYTES,
-            on_message=self._got,
+            on_message=self._receive_part,
         )
         self.received = received
         #: Whether the stream has deleted missing parts.
@@ -90,7 +90,7 @@ class Download(Consumer):
             return False
         return True
 
-    def _got(self, part: Envelope) -> None:
+    def _receive_part(self, part: Envelope) -> None:
         if self._has_ended:
             return
         self.is_gone = part.headers.get(NAME) != self.received.parts.name

@@ -8,7 +8,7 @@ from functools import cached_property
 from fluffle.broker.parts import NAME, InMemory, Parts, ReceivedParts
 from fluffle.broker.rabbitmq.amqp.consumer import Consumer
 from fluffle.broker.rabbitmq.amqp.publisher import Publisher
-from fluffle.broker.rabbitmq.leader.context import ANSWER_S, Lead
+from fluffle.broker.rabbitmq.leader.context import ANSWER_S, LeaderContext
 from fluffle.broker.rabbitmq.leader.topology_repair import OptionalQueue
 from fluffle.broker.rabbitmq.transfers.parts_download import Download
 from fluffle.broker.topology import Queue
@@ -18,7 +18,7 @@ from fluffle.broker.transport import Envelope
 class PartsStream:
     """A stream with the parts of messages. The first message declares the stream."""
 
-    def __init__(self, lead: Lead, stream: Queue) -> None:
+    def __init__(self, lead: LeaderContext, stream: Queue) -> None:
         self._lead = lead
         self._stream = stream
         #: The size of all parts that this leader has written.
@@ -96,7 +96,8 @@ class PartsStream:
             if part.headers.get(NAME) == name and not part.size:
                 offsets.append(reader.offset)
 
-        # Unlike ``Lead.reader``, this one declares nothing, which would delay every version.
+        # Unlike ``LeaderContext.reader``, this one declares nothing, which would delay every
+        # version.
         last = {"x-stream-offset": "last"}
         reader = Consumer(
             self._lead.consuming, lambda _: self._stream.name, 1, arguments=last, on_message=see

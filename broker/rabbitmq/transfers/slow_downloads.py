@@ -86,7 +86,7 @@ class SlowDownloads:
 
     def rescue(self, size: int) -> None:
         """Copy what readers still need, if the next model, of this size, could push it out."""
-        rests = self._rests()
+        rests = self._models_to_retain()
         # Copies take room, too. They are made one model early, so that a notice has named them
         # before the first parts are gone.
         needed = 2 * size + sum(rest for _, rest in rests)
@@ -105,7 +105,7 @@ class SlowDownloads:
         places = " ".join(f"{parts.name}:{parts.offset}" for parts in moved[:_MAX_MOVED])
         return {_MOVED: places} if places else {}
 
-    def _rests(self) -> list[tuple[_Stored, int]]:
+    def _models_to_retain(self) -> list[tuple[_Stored, int]]:
         """Returns the models to keep, with the bytes that are needed of each. They get half of the
         stream at most. The oldest downloads come first, so that each download gets its turn.
         """

@@ -27,7 +27,7 @@ from fluffle.broker.parts import (
     InFile,
     Parts,
     ReceivedParts,
-    joined,
+    reassemble_message,
 )
 from fluffle.broker.rabbitmq.amqp.connection import Link
 from fluffle.broker.rabbitmq.amqp.consumer import Consumer
@@ -62,8 +62,8 @@ _KEPT = Envelope(b"")
 _Key = tuple[str, str]
 
 
-class Part(NamedTuple):
-    """A received part, which the caller must pass to ``UpdatesInParts.keep``."""
+class UpdatePart(NamedTuple):
+    """A received part, which the caller must pass to ``UpdateReceiver.keep``."""
 
     received: Delivery
 
@@ -115,7 +115,7 @@ class Transfer:
 
     key: _Key
     gathered: ReceivedParts
-    #: When the last part arrived, by the clock ``UpdatesInParts._now``.
+    #: When the last part arrived, by the clock ``UpdateReceiver._now``.
     at: float = 0.0
     parts: list[Delivery] = field(default_factory=list)
     #: The notices of this update, after the update was handed over. There are several notices if a
@@ -123,7 +123,7 @@ class Transfer:
     notices: list[Delivery] = field(default_factory=list)
 
 
-class UpdatesInParts:
+class UpdateReceiver:
     """Assembles updates from their parts, in one thread. Only ``next`` needs ``changed``."""
 
     def __init__(self, link: Link, topology: Topology, folder: Path | None) -> None:
@@ -146,7 +146,7 @@ class UpdatesInParts:
         #: The real time of the last request for updates.
         self._asked_at = time.monotonic()
 
-    def next(self, updates: Consumer) -> Delivery | Part | None:
+    def next(self, updates: Consumer) -> Delivery | UpdatePart | None:
         """Returns the next complete update, or a part that the caller must pass to ``keep``;
         None if neither has arrived. The caller must hold the lock ``changed``.
 
@@ -156,17 +156,19 @@ class UpdatesInParts:
         self._waiting = []
         while True:
             if waiting:
-                delivery = self._see(*waiting.popleft(), updates)
+                delivery = self._deliver_or_defer(*waiting.popleft(), updates)
             elif (update := updates.take()) is not None:
-                delivery = self._see(update, self._now, updates)
+                delivery = self._deliver_or_defer(update, self._now, updates)
             else:
                 part = self.consumer.take()
-                return None if part is None else Part(part)
+                return None if part is None else UpdatePart(part)
             if delivery is not None:
                 self._waiting += waiting
                 return delivery
 
-    def _see(self, update: Delivery, since: float, updates: Consumer) -> Delivery | None:
+    def _deliver_or_defer(
+        self, update: Delivery, since: float, updates: Consumer
+    ) -> Delivery | None:
         """Returns the update to hand over now; None if it must wait."""
         if _parts_of(update.envelope) is None:
             return update
@@ -178,7 +180,7 @@ class UpdatesInParts:
             updates.ack(update)
         elif transfer is not None and transfer.notices:
             transfer.notices.append(update)
-        elif (whole := self._whole(update, since)) is not None:
+        elif (whole := self._reassemble(update, since)) is not None:
             return whole
         else:
             self._waiting.append((update, since))
@@ -247,7 +249,7 @@ class UpdatesInParts:
         )
         self._settle(transfer)
 
-    def _whole(self, notice: Delivery, since: float) -> Delivery | None:
+    def _reassemble(self, notice: Delivery, since: float) -> Delivery | None:
         """Returns the update, or a marker if parts are lost; None while parts may still arrive."""
         envelope = notice.envelope
         key = _key(notice.envelope)
@@ -260,7 +262,7 @@ class UpdatesInParts:
             name = hashlib.sha256("/".join(key).encode()).hexdigest()
             envelope = dataclasses.replace(envelope, content=b"", too_large=name)
         elif transfer is not None and transfer.gathered.complete:
-            envelope = joined(envelope, transfer.gathered.take())
+            envelope = reassemble_message(envelope, transfer.gathered.take())
         elif key in self._settled or self._now - max(since, self._quiet_since) > MISSING_S:
             envelope = dataclasses.replace(envelope, incomplete=True)
         else:

@@ -7,7 +7,7 @@ import time
 from fluffle.broker.parts import MIN_PART_BYTES, PART_BYTES, STOOD_STILL_S, Parts
 from fluffle.broker.rabbitmq.amqp.publisher import Publisher
 from fluffle.broker.topology import Topology
-from fluffle.broker.transfer_meter import Meter
+from fluffle.broker.transfer_meter import TransferMeter
 from fluffle.broker.transport import Envelope
 
 
@@ -19,7 +19,7 @@ class Upload:
     """One update on its way to the broker."""
 
     def __init__(self, publisher: Publisher, topology: Topology, update: Envelope) -> None:
-        self.meter = Meter("uploading", update.size)
+        self.meter = TransferMeter("uploading", update.size)
         self._publisher = publisher
         self._topology = topology
         self._update = update
@@ -37,7 +37,7 @@ class Upload:
                 # With a slow network or a speed limit, a few parts may have needed all that time.
                 longest = max(longest // 4, MIN_PART_BYTES)
                 self._publisher.link.inform("an upload has stood still for long, and starts again")
-            self.meter = Meter("uploading", self._update.size, self.meter)
+            self.meter = TransferMeter("uploading", self._update.size, self.meter)
             self._moved_at = None
 
     def _send_as(self, parts: Parts) -> bool:

@@ -8,7 +8,7 @@ from collections.abc import Mapping
 Saved = Mapping[str, str | None]
 
 
-def saved(*names: str, **renamed: str | None) -> Saved:
+def saved_fields(*names: str, **renamed: str | None) -> Saved:
     """Returns the value for a class's attribute ``SAVED``.
 
     Users' checkpoints contain these names, so a name never changes and is never removed. If a

@@ -8,12 +8,12 @@ import sys
 from pathlib import Path
 
 
-def to_paste(*words: str | Path) -> str:
+def shell_command(*words: str | Path) -> str:
     """Returns a command line that starts Fluffle with these arguments, for a user's shell."""
     return shlex.join([*_program(), *map(str, words)])
 
 
-def to_install(extra: str) -> str:
+def install_command(extra: str) -> str:
     """Returns the command line that adds an extra to the installed Fluffle.
 
     Only this Python's pip finds Fluffle installed, and fetches just the extra's packages. Another

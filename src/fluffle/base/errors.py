@@ -8,7 +8,7 @@ import threading
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 
-from fluffle.base.command_lines import to_install
+from fluffle.base.command_lines import install_command
 from fluffle.base.user_frames import own_frames
 
 #: How many causes of an error are searched for the user's code. Causes can form a circle.
@@ -44,7 +44,7 @@ class MayPass(UserError):
 
 
 @contextmanager
-def needs(extra: str, lack: str) -> Iterator[None]:
+def requires_extra(extra: str, lack: str) -> Iterator[None]:
     """Inside this context, a failed import becomes a UserError that names the extra to install.
 
     lack: the beginning of the text. ``{}`` stands for the module that is missing.
@@ -52,7 +52,7 @@ def needs(extra: str, lack: str) -> Iterator[None]:
     try:
         yield
     except ImportError as error:
-        said = f"{lack.format(error.name or 'a package')}: {to_install(extra)}"
+        said = f"{lack.format(error.name or 'a package')}: {install_command(extra)}"
         is_missing = isinstance(error, ModuleNotFoundError)  # otherwise it is broken, or too old
         raise UserError(said if is_missing else f"{said} ({error})") from error
 
@@ -69,7 +69,7 @@ def printable(text: str, most: int) -> str:
     )[:most]
 
 
-def nearest(name: str, known: Iterable[str]) -> str | None:
+def closest_name(name: str, known: Iterable[str]) -> str | None:
     """Returns the known name that is most similar to ``name``, ignoring case. Returns None if no
     known name is similar.
 
@@ -124,7 +124,7 @@ def own_traceback(error: BaseException) -> str | None:
     return "\n".join([*lines, describe(origin, 500)])
 
 
-def contained(error: BaseException) -> BaseException:
+def reraise_if_fatal(error: BaseException) -> BaseException:
     """Let the caller report this error of user code and continue; returns the error.
 
     ``SystemExit`` counts as an error, too. Raises: KeyboardInterrupt after Ctrl-C.

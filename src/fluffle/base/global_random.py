@@ -33,7 +33,7 @@ class _Generator(NamedTuple):
 
 
 @contextmanager
-def seeded(seed: int) -> Iterator[None]:
+def temporary_seed(seed: int) -> Iterator[None]:
     """Inside this context, the generators start from this seed, and no other task draws from them.
     Afterwards they continue as before, so that the seed decides no later numbers.
     """
@@ -46,7 +46,7 @@ def seeded(seed: int) -> Iterator[None]:
                 restore()
 
 
-def seed_for_good(seed: int | None) -> None:
+def seed_globally(seed: int | None) -> None:
     """Seed the generators as a program seeds its own: all with one number, and without an end.
     With None, the seeds come from the operating system.
 
@@ -58,16 +58,16 @@ def seed_for_good(seed: int | None) -> None:
 
 
 def seed_frameworks(seed: int | None) -> None:
-    """As ``seed_for_good``, but only Keras and PyTorch, if this process has imported them."""
+    """As ``seed_globally``, but only Keras and PyTorch, if this process has imported them."""
     if "tensorflow" in sys.modules and (keras := sys.modules.get("keras")):
-        restore = saved()  # Keras also seeds Python and NumPy
+        restore = save_rng_states()  # Keras also seeds Python and NumPy
         keras.utils.set_random_seed(secrets.randbits(32) if seed is None else seed)
         restore()
     if torch := sys.modules.get("torch"):
         torch.manual_seed(secrets.randbits(64) if seed is None else seed)
 
 
-def saved() -> Callable[[], None]:
+def save_rng_states() -> Callable[[], None]:
     """Returns a function that gives the generators their present states back."""
     of_python = random.getstate()
     of_numpy = np.random.get_state()
@@ -84,7 +84,7 @@ def saved() -> Callable[[], None]:
 
 
 def _saved_torch(torch: Any) -> Callable[[], None]:
-    """As ``saved``, for PyTorch, which has a generator on each device."""
+    """As ``save_rng_states``, for PyTorch, which has a generator on each device."""
     of_cpu = torch.get_rng_state()
     # To ask earlier would start CUDA, which takes memory on the GPU.
     of_cards = torch.cuda.get_rng_state_all() if torch.cuda.is_initialized() else None
@@ -102,14 +102,14 @@ def _saved_torch(torch: Any) -> Callable[[], None]:
     return restore
 
 
-def positions() -> Positions:
+def rng_positions() -> Positions:
     """Returns where the generators are now, for ``libraries_used_since``."""
     return {generator: generator.position() for generator in _generators()}
 
 
 def libraries_used_since(before: Positions) -> set[str]:
     """Returns the libraries whose generators have moved. A new generator counts as used."""
-    return {one.library for one, now in positions().items() if now != before.get(one)}
+    return {one.library for one, now in rng_positions().items() if now != before.get(one)}
 
 
 def generator_of(library: str) -> object:

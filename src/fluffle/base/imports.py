@@ -8,7 +8,7 @@ from contextlib import contextmanager
 
 
 @contextmanager
-def without_collections() -> Iterator[None]:
+def gc_disabled() -> Iterator[None]:
     """Inside this context, Python does not search for unreachable objects. An import makes a
     million objects and hardly any garbage, so each search would take long and find nothing.
     """

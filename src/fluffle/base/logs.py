@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
 from typing import Literal, TextIO
 
-from fluffle.base.terminal import written_for
+from fluffle.base.terminal import encodable_text
 
 Format = Literal["text", "json"]
 LEVELS = ("debug", "info", "warning", "error")
@@ -71,7 +71,7 @@ class RateLimit(logging.Filter):
         return text
 
 
-class Json(logging.Formatter):
+class JsonFormatter(logging.Formatter):
     """Formats a log record as one JSON object: ``time`` (ISO 8601, UTC), ``level``, ``logger``,
     ``message``; ``error`` is a traceback.
     """
@@ -90,7 +90,7 @@ class Json(logging.Formatter):
         return json.dumps(line, ensure_ascii=False)
 
 
-class Lines(logging.Handler):
+class LineHandler(logging.Handler):
     """A log handler that calls ``write`` with each record as one line, one thread at a time."""
 
     def __init__(self, form: Format) -> None:
@@ -98,7 +98,7 @@ class Lines(logging.Handler):
         self.form = form
         self.write: Callable[[str], None] = _to_stdout
         text = logging.Formatter("%(asctime)s %(message)s", "%H:%M:%S")
-        self.setFormatter(Json() if form == "json" else text)
+        self.setFormatter(JsonFormatter() if form == "json" else text)
         self._limit = RateLimit()
         self.addFilter(self._limit)
 
@@ -126,17 +126,17 @@ class Lines(logging.Handler):
             self.write(self.format(logging.makeLogRecord({**fields, "msg": text})))
 
 
-def are_installed() -> bool:
+def is_logging_set_up() -> bool:
     """Returns whether a Fluffle command in this process already prints the log."""
-    return any(isinstance(one, Lines) for one in logging.getLogger("fluffle").handlers)
+    return any(isinstance(one, LineHandler) for one in logging.getLogger("fluffle").handlers)
 
 
 @contextmanager
-def installed(level: str, form: Format) -> Iterator[Lines]:
+def command_logging(level: str, form: Format) -> Iterator[LineHandler]:
     """Inside this context, print log messages of this level and of higher levels to stdout."""
     logger = logging.getLogger("fluffle")
     before = logger.level, logger.propagate
-    lines = Lines(form)
+    lines = LineHandler(form)
     logger.addHandler(lines)
     logger.setLevel(level.upper())
     logger.propagate = False  # TensorFlow's import adds a handler to the root logger
@@ -150,16 +150,16 @@ def installed(level: str, form: Format) -> Iterator[Lines]:
 
 
 @contextmanager
-def shown() -> Iterator[None]:
+def default_logging() -> Iterator[None]:
     """Inside this context, print Fluffle's log from level info up. If a command or the program's
     own logging already prints this log, nothing changes.
     """
     # TensorFlow's import adds a handler of absl to the root logger.
     own = [h for h in logging.getLogger().handlers if not type(h).__module__.startswith("absl")]
-    if own or are_installed():
+    if own or is_logging_set_up():
         yield
         return
-    with installed("info", "text"):
+    with command_logging("info", "text"):
         yield
 
 
@@ -192,7 +192,7 @@ def as_python_warnings() -> Iterator[None]:
     """
     logger = logging.getLogger("fluffle")
     handler = _WarningHandler(logging.WARNING)
-    if not are_installed():
+    if not is_logging_set_up():
         logger.addHandler(handler)
     try:
         yield
@@ -210,7 +210,7 @@ def warn(logger: logging.Logger, text: str, *values: object) -> None:
 
 
 @contextmanager
-def once_each(logger: logging.Logger) -> Iterator[None]:
+def deduplicate_logs(logger: logging.Logger) -> Iterator[None]:
     """Inside this context, log only the first of several records with the same first argument."""
     seen: set[object] = set()
 
@@ -226,9 +226,9 @@ def once_each(logger: logging.Logger) -> Iterator[None]:
 
 
 @contextmanager
-def written_by(write: Callable[[str], None]) -> Iterator[Format]:
+def redirect_logs(write: Callable[[str], None]) -> Iterator[Format]:
     """Inside this context, log lines go to this function. Yields the format of the lines."""
-    found = [h for h in logging.getLogger("fluffle").handlers if isinstance(h, Lines)]
+    found = [h for h in logging.getLogger("fluffle").handlers if isinstance(h, LineHandler)]
     before = [handler.write for handler in found]
     for handler in found:
         handler.write = write
@@ -241,7 +241,7 @@ def written_by(write: Callable[[str], None]) -> Iterator[Format]:
 
 
 @contextmanager
-def silenced(logger: logging.Logger, below: int = logging.CRITICAL) -> Iterator[None]:
+def silence_logger(logger: logging.Logger, below: int = logging.CRITICAL) -> Iterator[None]:
     """Inside this context, nothing from this logger below this level is printed."""
     before = logger.level
     logger.setLevel(below)
@@ -256,7 +256,7 @@ def last_line(text: str) -> str:
     if os.environ.get(FORMAT) != "json":
         return f"fluffle: {text}"
     fields = {"name": "fluffle", "levelname": "ERROR", "levelno": logging.ERROR, "msg": text}
-    return Json().format(logging.makeLogRecord(fields))
+    return JsonFormatter().format(logging.makeLogRecord(fields))
 
 
 def to_stderr(line: str) -> None:
@@ -270,7 +270,7 @@ def _to_stdout(line: str) -> None:
 
 def _write(file: TextIO, line: str) -> None:
     # One call, because print() writes the line break separately, and threads could mix lines.
-    file.write(written_for(file, f"{line}\n"))
+    file.write(encodable_text(file, f"{line}\n"))
     file.flush()
 
 

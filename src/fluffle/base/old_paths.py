@@ -1,4 +1,4 @@
-"""Lets programs and pickles find modules and classes by their ``old_names``, with a warning.
+"""Lets programs and pickles use the names in ``old_names``, with a warning.
 
 An old name gives the same object as the new one, so no class exists twice.
 """
@@ -61,8 +61,10 @@ def _find_renamed(module: ModuleType, old: str) -> object:
     new = RENAMED[module.__name__.removeprefix(_PREFIX)].get(old)
     if new is None:
         raise AttributeError(f"module {module.__name__!r} has no attribute {old!r}")
-    warnings.warn(f"{old} has moved: use {module.__name__}.{new}", FutureWarning, stacklevel=2)
-    return getattr(module, new)
+    path, _, name = new.rpartition(".")
+    home = importlib.import_module(_PREFIX + path) if path else module
+    warnings.warn(f"{old} has moved: use {home.__name__}.{name}", FutureWarning, stacklevel=2)
+    return getattr(home, name)
 
 
 def install() -> None:

@@ -10,7 +10,7 @@ from fluffle.base.errors import UserError
 
 
 @contextmanager
-def trying_to(do: str) -> Iterator[None]:
+def explain_os_errors(do: str) -> Iterator[None]:
     """Inside this context, an OSError becomes a UserError such as "Cannot write report.csv: …".
 
     do: what the caller tries, such as "write report.csv".
@@ -21,7 +21,7 @@ def trying_to(do: str) -> Iterator[None]:
         raise UserError(f"Cannot {do}: {error.strerror or error}") from None
 
 
-def may_replace(path: Path, suffixes: Collection[str], option: str) -> None:
+def check_output_file(path: Path, suffixes: Collection[str], option: str) -> None:
     """Raises: UserError if this path is a folder, or a file of another kind.
 
     suffixes: endings of files that may be replaced. option: the flag that named the path.
@@ -34,7 +34,7 @@ def may_replace(path: Path, suffixes: Collection[str], option: str) -> None:
         )
 
 
-def may_fill(folder: Path, files: Collection[str], page: str, ours: str) -> None:
+def check_output_folder(folder: Path, files: Collection[str], page: str, ours: str) -> None:
     """Raises: UserError if a report in this folder would replace a file that is not from a report.
 
     page: the name of the report's page. ours: a text near the top of every such page.

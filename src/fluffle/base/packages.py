@@ -14,7 +14,7 @@ from pathlib import Path
 from packaging.requirements import InvalidRequirement, Requirement
 from packaging.utils import canonicalize_name
 
-from fluffle.base.output_files import trying_to
+from fluffle.base.output_files import explain_os_errors
 
 _log = logging.getLogger(__name__)
 
@@ -32,7 +32,7 @@ def packages_of(project: Path) -> list[Requirement]:
     file = project / REQUIREMENTS
     if not file.is_file():
         return []
-    with trying_to(f"read {file}"):
+    with explain_os_errors(f"read {file}"):
         content = file.read_bytes()
     # PowerShell saves the output of pip freeze as UTF-16.
     is_wide = content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
@@ -53,7 +53,7 @@ def packages_of(project: Path) -> list[Requirement]:
     return found
 
 
-def lack_of(package: str) -> str:
+def unmet_requirement(package: str) -> str:
     """Returns why this Python does not meet a line of ``packages_of``; "" if it does."""
     try:
         wanted = Requirement(package)

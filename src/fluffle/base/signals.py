@@ -17,7 +17,7 @@ Process = subprocess.Popen[bytes]
 
 
 @contextmanager
-def stopping(stop: Any) -> Iterator[None]:
+def stop_on_signal(stop: Any) -> Iterator[None]:
     """Inside this context, Ctrl-C and SIGTERM call ``stop``. A second Ctrl-C interrupts as usual.
 
     Only the main thread receives signals. In other threads, this context changes nothing.
@@ -39,8 +39,9 @@ def stopping(stop: Any) -> Iterator[None]:
 
 
 @contextmanager
-def stopping_at_once(stop: Callable[[], None]) -> Iterator[None]:
-    """Inside this context and ``stopping``, another thread calls ``stop`` after Ctrl-C or SIGTERM.
+def stop_from_thread(stop: Callable[[], None]) -> Iterator[None]:
+    """Inside this context and ``stop_on_signal``, another thread calls ``stop`` after Ctrl-C or
+    SIGTERM.
 
     Python runs a handler only when the main thread returns from compiled code, which may be never.
     """
@@ -67,7 +68,9 @@ def stopping_at_once(stop: Callable[[], None]) -> Iterator[None]:
         os.close(writing)
 
 
-def start(module: str, words: Sequence[str], log: Path, environment: Mapping[str, str]) -> Process:
+def start_process(
+    module: str, words: Sequence[str], log: Path, environment: Mapping[str, str]
+) -> Process:
     """Start a module of Fluffle as a process, whose output is appended to this log."""
     with log.open("ab") as file:
         return subprocess.Popen(
@@ -88,7 +91,7 @@ def tell_to_stop(processes: Collection[Process]) -> None:
             process.send_signal(signal.SIGTERM)
 
 
-def end(processes: Collection[Process], within_s: float) -> None:
+def stop_processes(processes: Collection[Process], within_s: float) -> None:
     """Stop these processes. Kill each one that still runs after ``within_s`` seconds."""
     tell_to_stop(processes)
     for process in processes:
@@ -99,7 +102,7 @@ def end(processes: Collection[Process], within_s: float) -> None:
             process.wait()
 
 
-def end_with(parent: int, stop: Callable[[], None]) -> None:
+def stop_with_parent(parent: int, stop: Callable[[], None]) -> None:
     """Call ``stop`` in another thread when the process ``parent`` has ended. 0: never."""
 
     def watch() -> None:

@@ -12,7 +12,7 @@ _LOCK = threading.RLock()
 
 
 @contextmanager
-def parsing() -> Iterator[None]:
+def safe_parsing() -> Iterator[None]:
     """Inside this context, ``ast.parse`` and ``inspect.getsource`` may be called. They do not warn
     about the text.
 

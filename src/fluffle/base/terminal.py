@@ -32,23 +32,23 @@ _OTHERS = {
 }
 
 
-def _alike(error: UnicodeError) -> tuple[str, int]:
+def _substitute_chars(error: UnicodeError) -> tuple[str, int]:
     if not isinstance(error, UnicodeEncodeError):
         raise error
     lacking = error.object[error.start : error.end]
     return "".join(_OTHERS.get(c) or json.dumps(c)[1:-1] for c in lacking), error.end
 
 
-codecs.register_error(ALIKE, _alike)
+codecs.register_error(ALIKE, _substitute_chars)
 
 
-def takes_all_text(stream: TextIO | None) -> None:
+def replace_unencodable(stream: TextIO | None) -> None:
     """Make this standard stream replace characters that it cannot write."""
     if isinstance(stream, io.TextIOWrapper):
         stream.reconfigure(errors=ALIKE)
 
 
-def written_for(stream: TextIO, text: str) -> str:
+def encodable_text(stream: TextIO, text: str) -> str:
     """Returns the text with only those characters that a stream of this encoding can write."""
     encoding = getattr(stream, "encoding", None) or "utf-8"
     return text.encode(encoding, ALIKE).decode(encoding)

@@ -18,7 +18,7 @@ _MAX_PLACES = 3
 
 
 @dataclass
-class Failures:
+class TracebackLog:
     """The errors of the user's code that this process has shown."""
 
     first: BaseException | None = None
@@ -26,18 +26,18 @@ class Failures:
 
 
 _lock = threading.Lock()
-_failures = Failures()
+_failures = TracebackLog()
 
 
 @contextmanager
-def noting_failures() -> Iterator[Failures]:
+def noting_failures() -> Iterator[TracebackLog]:
     """Yields the failures that are shown inside this context. Earlier ones are shown again."""
     global _failures
-    noted = _failures = Failures()
+    noted = _failures = TracebackLog()
     try:
         yield noted
     finally:
-        _failures = Failures()  # an error's frames hold models and data
+        _failures = TracebackLog()  # an error's frames hold models and data
 
 
 def show_once(error: BaseException) -> None:

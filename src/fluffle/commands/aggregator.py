@@ -10,7 +10,7 @@ from typing import Annotated
 
 import typer
 
-from fluffle.base.command_lines import to_paste
+from fluffle.base.command_lines import shell_command
 from fluffle.base.errors import UserError
 from fluffle.commands import options
 
@@ -21,7 +21,7 @@ _log = logging.getLogger(__name__)
 _REPLICATED_HEARTBEAT_S = 2
 
 
-@options.secure
+@options.credential_options
 def aggregator(
     file: options.ExperimentFile,
     url: options.BrokerUrl,
@@ -53,23 +53,27 @@ def aggregator(
     shared_state: All workers have the same --state folder, so they need not send the clients'
         states. The states are lost with that folder.
     """
-    from fluffle.aggregator.ledger.view import recorded
+    from fluffle.aggregator.ledger.view import read_run_meta
     from fluffle.aggregator.replication.replica import Replica
     from fluffle.aggregator.run_context import RunContext
     from fluffle.aggregator.service import AggregatorService
-    from fluffle.base.signals import stopping
+    from fluffle.base.signals import stop_on_signal
     from fluffle.broker.admin.consumer_timeout import warn_if_too_short
     from fluffle.broker.rabbitmq.broker import HEARTBEAT_S
     from fluffle.broker.trace_settings import traced
-    from fluffle.commands.service import connect, may_leave_early, metrics_at, wait_for_signal
-    from fluffle.commands.summary import STOPPED, exit_as, print_json
+    from fluffle.commands.service import connect, exit_on_sigterm, metrics_endpoint, wait_for_signal
+    from fluffle.commands.summary import STOPPED, exit_with_status, print_json
     from fluffle.config.lookup import load_source
     from fluffle.config.task_defaults import warn_of_unset_keys
     from fluffle.monitor.prometheus import AggregatorMetrics
     from fluffle.monitor.tracking import tracked, trackers
     from fluffle.organiser.run_at_sites import Federation, check_can_lead, summary_of
     from fluffle.organiser.studies.run_series import check_proposed
-    from fluffle.runner.initial_weights import check_began_with, initial_weights, scaled_as
+    from fluffle.runner.initial_weights import (
+        check_same_initial,
+        initial_weights,
+        with_model_scales,
+    )
 
     experiment, code = load_source(file, settings or [], os.environ)
     warn_of_unset_keys(experiment, code)
@@ -85,13 +89,16 @@ def aggregator(
         )
     if initial is not None:
         run = replace(run, initial=initial_weights(initial, experiment, code))
-        check_began_with(run)
-        if experiment.residents and not recorded(out):
-            run = replace(run, experiment=scaled_as(initial, experiment))
+        check_same_initial(run)
+        if experiment.residents and not read_run_meta(out):
+            run = replace(run, experiment=with_model_scales(initial, experiment))
     heartbeat_s = _REPLICATED_HEARTBEAT_S if replicate else HEARTBEAT_S
     broker = connect(url, federation, "aggregator", connect_timeout, heartbeat_s)
     with (
-        metrics_at(metrics_address, metrics_port, "aggregator", federation) as (registry, ready),
+        metrics_endpoint(metrics_address, metrics_port, "aggregator", federation) as (
+            registry,
+            ready,
+        ),
         traced("aggregator", federation) as tracing,
     ):
         if tracing.on and experiment.samples_secretly:
@@ -99,7 +106,7 @@ def aggregator(
                 "privacy.sampling keeps the selection of clients secret, but traces would reveal "
                 "the selection. Unset OTEL_EXPORTER_OTLP_ENDPOINT, or set OTEL_SDK_DISABLED=true."
             )
-        may_leave_early(STOPPED)
+        exit_on_sigterm(STOPPED)
         metrics = AggregatorMetrics(registry, out, federation)
         _log.info(
             "connecting to RabbitMQ and preparing its queues. Over a slow network, this can take "
@@ -109,14 +116,14 @@ def aggregator(
         ready.waits = port.waits
         warn_if_too_short(experiment, port)
         if experiment.has_letters:
-            check_proposed([experiment], code, url, federation, may_wait=bool(recorded(out)))
+            check_proposed([experiment], code, url, federation, may_wait=bool(read_run_meta(out)))
         run = Federation(url, federation).prepared(run)
         replica = Replica(out, port.log) if replicate else None
         run = replace(run, tracing=tracing)
         service = AggregatorService(run, port, replica=replica, observers=[metrics])
         metrics.service = service
         try:
-            with stopping(service.stop), tracked(service, followed):
+            with stop_on_signal(service.stop), tracked(service, followed):
                 outcome = service.run()
             summary = summary_of(service)
             if stay and outcome != "stopped":
@@ -130,7 +137,7 @@ def aggregator(
     found_finished = service.coordinator is None and outcome == "finished"
     _log.info("%s: %s", outcome, out)
     if outcome == "finished" and experiment.has_letters:
-        command = to_paste("study", "table", out)
+        command = shell_command("study", "table", out)
         _log.info(f"For the best version's result at each site and validator: {command} --broker …")
     if found_finished:
         _log.info(
@@ -142,4 +149,4 @@ def aggregator(
         print_json(summary)
     if outcome == "stopped":
         raise typer.Exit(STOPPED)
-    exit_as(summary)
+    exit_with_status(summary)

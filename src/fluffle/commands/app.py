@@ -18,7 +18,7 @@ from typer.core import TyperCommand, TyperGroup
 
 from fluffle.base import logs
 from fluffle.base.errors import UserError
-from fluffle.base.imports import without_collections
+from fluffle.base.imports import gc_disabled
 
 #: The commands by who needs them, each with its line in ``fluffle --help``. A line of up to 63
 #: characters fits a terminal with 80 columns.
@@ -71,7 +71,7 @@ _LISTED: dict[str, dict[str, Any]] = {
 def _load(name: str) -> Any:
     """Imports a command. Its type is Click's, or that of Typer's copy of Click."""
     listed = _LISTED[name]
-    with without_collections():
+    with gc_disabled():
         from fluffle.commands.options import Command
 
         module = import_module(f"fluffle.commands.{name}")
@@ -147,9 +147,9 @@ def fluffle(
     if level not in logs.LEVELS:
         raise UserError(f"--log-level {log_level}: choose {', '.join(logs.LEVELS)}")
     if log_format == "text":
-        context.with_resource(logs.installed(level, "text"))
+        context.with_resource(logs.command_logging(level, "text"))
     elif log_format == "json":
-        context.with_resource(logs.installed(level, "json"))
+        context.with_resource(logs.command_logging(level, "json"))
     else:
         raise UserError(f"--log-format {log_format}: choose text or json")
     # Worker processes of a run use the same settings.

@@ -61,7 +61,7 @@ def export(log: LogFile, out: Path | None = None) -> None:
 
     out: The CSV file to write. Default: standard output.
     """
-    from fluffle.base.output_files import may_replace, trying_to
+    from fluffle.base.output_files import check_output_file, explain_os_errors
     from fluffle.site import audit_log
     from fluffle.tabular.csv import as_csv
 
@@ -74,7 +74,7 @@ def export(log: LogFile, out: Path | None = None) -> None:
     if out is None:
         sys.stdout.write(text)
         return
-    may_replace(out, [".csv"], "--out")
-    with trying_to(f"write {out}"):
+    check_output_file(out, [".csv"], "--out")
+    with explain_os_errors(f"write {out}"):
         out.write_text(text, encoding="utf-8")
     typer.echo(f"{out}: {len(entries)} entries")

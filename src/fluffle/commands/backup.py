@@ -13,9 +13,9 @@ def backup(folder: Path, to: Path) -> None:
 
     to: The new folder.
     """
-    from fluffle.aggregator.ledger.corruption_checks import blamed
+    from fluffle.aggregator.ledger.corruption_checks import diagnose_damage
     from fluffle.results.backup import back_up
 
-    with blamed(folder):
+    with diagnose_damage(folder):
         version = back_up(folder, to)
     typer.echo(f"{to} contains the run up to version {version}")

@@ -29,7 +29,7 @@ def baselines(
     from rich.console import Console
 
     from fluffle import api
-    from fluffle.monitor.terminal_display import print_in_two_columns, readable
+    from fluffle.monitor.terminal_display import metric_rows, print_in_two_columns
     from fluffle.results.baselines import FEDERATED
     from fluffle.results.paper_tables import TRAINED_AS
 
@@ -39,5 +39,7 @@ def baselines(
         folder = row.pop("run")
         kind = row.pop(TRAINED_AS)
         lines += [("run", folder)] if kind == FEDERATED else []
-        lines.append((kind, "; ".join(" ".join(pair) for pair in readable(row)) or "not measured"))
+        lines.append(
+            (kind, "; ".join(" ".join(pair) for pair in metric_rows(row)) or "not measured")
+        )
     print_in_two_columns(Console(highlight=False), lines)

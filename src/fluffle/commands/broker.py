@@ -72,12 +72,12 @@ def users(
     rights = _rights(federations, site or (), pool, helper=helper, onlooker=onlooker)
     words = keep_passwords(passwords, rights, redraw=redraw or ())
     if api:
-        from fluffle.broker.admin.existing_users import beside_others
+        from fluffle.broker.admin.existing_users import merge_existing_users
         from fluffle.broker.admin.management_api import Management
 
         management = Management(api, api_password_file, tls_ca)
         tables = definitions_of(federations, vhost, rights, words, sites=site or ())
-        management.take(beside_others(management, tables, words, redraw or ()))
+        management.take(merge_existing_users(management, tables, words, redraw or ()))
         for name in rights:
             typer.echo(f"{name}: the password is in {_file_of(passwords, name)}")
         return
@@ -142,17 +142,17 @@ def definitions(
     declared: Include the exchanges and queues. The aggregator's user then has no right to create
     exchanges and queues.
     """
-    from fluffle.base.output_files import may_replace, trying_to
+    from fluffle.base.output_files import check_output_file, explain_os_errors
     from fluffle.broker.admin.definitions import definitions_of
-    from fluffle.broker.admin.permissions import of_admin
+    from fluffle.broker.admin.permissions import admin_rights
 
-    may_replace(out, [".json"], "OUT")
+    check_output_file(out, [".json"], "OUT")
     federations = options.federations_of(federation)
     rights = _rights(federations, site or (), pool, declared, helper, onlooker)
-    rights |= {"admin": of_admin()} if admin else {}
+    rights |= {"admin": admin_rights()} if admin else {}
     words = keep_passwords(passwords, rights, os.environ, redraw or ())
     tables = definitions_of(federations, vhost, rights, words, sites=site or (), declared=declared)
-    with trying_to(f"write {out}"):
+    with explain_os_errors(f"write {out}"):
         out.write_text(json.dumps(tables, indent=1) + "\n")
     for name in rights:
         typer.echo(f"{name}: the password is in {_file_of(passwords, name)}")
@@ -184,12 +184,12 @@ def _print_user(passwords: Path | None, name: str, vhost: str, their: Rights, re
 
     An existing user may be changed only if the user has this password or ``redraw`` is set.
     """
-    from fluffle.broker.admin.existing_users import name_exists
+    from fluffle.broker.admin.existing_users import name_taken_error
 
     if passwords is None:
         drawn = "head -c 32 /dev/urandom | base64 | "
         _print("add_user", name, then=" || \\", before=drawn)
-        _end(name, name_exists(name, certificate=True))
+        _end(name, name_taken_error(name, certificate=True))
         _print("clear_password", name)
     else:
         file = f" < {shlex.quote(str(_file_of(passwords, name).absolute()))}"
@@ -199,7 +199,7 @@ def _print_user(passwords: Path | None, name: str, vhost: str, their: Rights, re
         else:  # add_user prints its errors, such as a server that does not run
             _print("authenticate_user", name, then=f"{file} 2> /dev/null || \\")
             _print("add_user", name, then=f"{file} || \\")
-            _end(name, name_exists(name))
+            _end(name, name_taken_error(name))
     _print("list_user_permissions", "--silent", name, before="earlier=$(", then=")")
     rights = enumerate((their.configure, their.write, their.read), 2)
     added = "".join(f' "$(added {shlex.join([vhost, str(n), right])})"' for n, right in rights)
@@ -223,19 +223,19 @@ def _rights(
 
     def rights_in(names: Topology) -> dict[str, Rights]:
         of_aggregator = (
-            permissions.of_aggregator_of_declared if declared else permissions.of_aggregator
+            permissions.passive_aggregator_rights if declared else permissions.aggregator_rights
         )
         return {
             "aggregator": of_aggregator(names, helper),
-            "evaluator": permissions.of_evaluator(names),
-            **({"worker": permissions.of_pool_worker(names)} if pool else {}),
-            **({"helper": permissions.of_helper(names)} if helper else {}),
-            **({"onlooker": permissions.of_onlooker(names)} if onlooker else {}),
-            **{name: permissions.of_resident(names, name) for name in sites},
+            "evaluator": permissions.evaluator_rights(names),
+            **({"worker": permissions.pool_worker_rights(names)} if pool else {}),
+            **({"helper": permissions.helper_rights(names)} if helper else {}),
+            **({"onlooker": permissions.monitor_rights(names)} if onlooker else {}),
+            **{name: permissions.site_rights(names, name) for name in sites},
         }
 
     each = [rights_in(Topology(one)) for one in federations]
-    return {name: permissions.united([rights[name] for rights in each]) for name in each[0]}
+    return {name: permissions.merge_rights([rights[name] for rights in each]) for name in each[0]}
 
 
 def check_site_name(name: str) -> None:

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 _MARKS = {"ok": ("✓", "green"), "lack": ("✗", "yellow"), "note": ("·", "dim")}
 
 
-@options.secure
+@options.credential_options
 def doctor(
     url: Annotated[str, typer.Option("--broker", envvar="FLUFFLE_BROKER")] = "",
     federation: str = "fluffle",
@@ -34,10 +34,10 @@ def doctor(
     out: The folder for runs.
     as_json: Print the result as one JSON object.
     """
-    from fluffle.doctor import common_questions, examine
+    from fluffle.doctor import examine, troubles
 
     findings = examine(options.broker_of(url), federation, out, api, parameters)
-    answers = common_questions(findings)
+    answers = troubles(findings)
     lacking = [finding.name for finding in findings if finding.status == "lack"]
     if as_json:
         checks = {finding.name: asdict(finding) for finding in findings}

@@ -7,7 +7,7 @@ from pathlib import Path
 from fluffle.commands import options
 
 
-@options.secure
+@options.credential_options
 def evaluator(
     url: options.BrokerUrl,
     name: str = "",
@@ -27,7 +27,13 @@ def evaluator(
     state: The folder that the workers got with --state. An ArrayTask that evaluates with the states
     of clients looks there before it asks the run. Default: the same folder as for workers.
     """
-    from fluffle.commands.service import connect, default_name, may_leave_early, metrics_at, serve
+    from fluffle.commands.service import (
+        connect,
+        default_name,
+        exit_on_sigterm,
+        metrics_endpoint,
+        serve,
+    )
     from fluffle.monitor.prometheus import EvaluatorMetrics
     from fluffle.worker.engines.device_choice import requires_gpu
     from fluffle.worker.engines.runtime import import_keras_ahead
@@ -35,13 +41,16 @@ def evaluator(
     options.use_task(task, data, 1)
     name = name or default_name("evaluator")
     broker = connect(url, federation, name, connect_timeout)
-    with metrics_at(metrics_address, metrics_port, "evaluator", federation) as (registry, ready):
+    with metrics_endpoint(metrics_address, metrics_port, "evaluator", federation) as (
+        registry,
+        ready,
+    ):
         from fluffle.worker.datasets.cache import state_folder
         from fluffle.worker.engines.runtime import configure
         from fluffle.worker.services.client_state_store import ClientStates
         from fluffle.worker.services.evaluator import EvaluatorService
 
-        may_leave_early()
+        exit_on_sigterm()
         configure(1)
         if requires_gpu():
             import_keras_ahead(task)

@@ -28,13 +28,13 @@ def export(
     client: Export this client's own model. Only for runs in which clients keep weights
         (weights.keep).
     """
-    from fluffle.base.logs import to_stderr, written_by
+    from fluffle.base.logs import redirect_logs, to_stderr
     from fluffle.results import export as exports
-    from fluffle.results.model_loading import Places
+    from fluffle.results.model_loading import SourcePaths
 
     if kind in ("keras", "saved_model", "safetensors", "peft"):
         options.use_task(task, data, 1)
-    places = Places(data=data, accept_changes=task is not None)
-    with written_by(to_stderr):  # stdout contains only the path
+    places = SourcePaths(data=data, accept_changes=task is not None)
+    with redirect_logs(to_stderr):  # stdout contains only the path
         path = exports.export(folder, kind, version, out, client, places)
     typer.echo(path)

@@ -11,7 +11,7 @@ import typer
 from fluffle.commands import options
 
 
-@options.secure
+@options.credential_options
 def flower(
     context: typer.Context,
     app: Path,
@@ -39,16 +39,16 @@ def flower(
     out: Run folder. If this folder contains a run of this app, the run is resumed.
     """
     from fluffle.api import Stopped
-    from fluffle.commands.run import to_resume
-    from fluffle.commands.summary import exit_as, print_json
+    from fluffle.commands.run import log_resume_command
+    from fluffle.commands.summary import exit_with_status, print_json
     from fluffle.flower import apps
-    from fluffle.flower.run_options import Request
+    from fluffle.flower.run_options import RunOptions
     from fluffle.flower.running import run_app
     from fluffle.monitor.terminal_display import Display, print_summary
     from fluffle.runner.placement import Placement
 
-    found = apps.in_federation(apps.read_app(app), federation_config or [])
-    request = Request(
+    found = apps.with_federation_config(apps.read_app(app), federation_config or [])
+    request = RunOptions(
         found,
         apps.run_config(found, config or []),
         [apps.node_config(text) for text in node_config or []],
@@ -63,10 +63,10 @@ def flower(
     try:
         run = run_app(request)
     except Stopped as stopped:
-        raise to_resume(context, stopped.run.folder) from None
+        raise log_resume_command(context, stopped.run.folder) from None
     if json:
         print_json(run.summary)
     else:
         with Display(run.experiment.experiment.name, quiet=False) as display:
             print_summary(display.console, run.summary, run.folder)
-    exit_as(run.summary)
+    exit_with_status(run.summary)

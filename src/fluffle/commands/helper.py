@@ -13,7 +13,7 @@ from fluffle.base.errors import UserError
 from fluffle.commands import options
 
 
-@options.secure
+@options.credential_options
 def helper(
     file: options.ExperimentFile,
     url: options.BrokerUrl,
@@ -32,7 +32,7 @@ def helper(
 
     out: The helper's folder, with its key and ledger.
     """
-    from fluffle.commands.service import connect, may_leave_early, metrics_at, serve
+    from fluffle.commands.service import connect, exit_on_sigterm, metrics_endpoint, serve
     from fluffle.config.experiment_file import load_experiment
     from fluffle.helper.ledger import HelperLedger
     from fluffle.helper.service import HelperService
@@ -49,8 +49,8 @@ def helper(
                 "aggregator's machine. Then start the helper again."
             )
     broker = connect(url, federation, "helper", connect_timeout)
-    may_leave_early()
-    with metrics_at(metrics_address, metrics_port, "helper", federation) as (_, ready):
+    exit_on_sigterm()
+    with metrics_endpoint(metrics_address, metrics_port, "helper", federation) as (_, ready):
         port = broker.helper()
         ready.waits = port.waits
         service = HelperService(experiment, port, out)

@@ -8,9 +8,9 @@ import typer
 
 from fluffle.base.errors import UserError
 from fluffle.commands import options
-from fluffle.commands.service import connect, default_name, may_leave_early, serve
+from fluffle.commands.service import connect, default_name, exit_on_sigterm, serve
 from fluffle.hosts.hosts_file import read_hosts
-from fluffle.hosts.join_run import Joining
+from fluffle.hosts.join_run import HostsService
 from fluffle.hosts.ssh import check_installed
 from fluffle.hosts.tunnel import Tunnel
 from fluffle.worker.datasets.cache import state_folder
@@ -26,7 +26,7 @@ def join(context: typer.Context, file: Path, url: str) -> None:
     """Keep workers on the hosts in this file. context: that of ``fluffle worker``."""
     given = context.params
     for name in _OF_THIS_MACHINE:
-        if options.is_typed(context, name):
+        if options.is_option_given(context, name):
             raise UserError(f"--{name.replace('_', '-')} has no effect with --hosts. Remove it.")
     federation = given["federation"]
     if "," in federation:
@@ -38,7 +38,7 @@ def join(context: typer.Context, file: Path, url: str) -> None:
     words += ["--simulate-devices"] if given["simulate_devices"] else []
     name = default_name("worker")
     timeout_s = 30.0 if given["connect_timeout"] is None else given["connect_timeout"]
-    joining = Joining(
+    joining = HostsService(
         destinations,
         connect(url, federation, name, timeout_s),
         Tunnel(url),
@@ -48,5 +48,5 @@ def join(context: typer.Context, file: Path, url: str) -> None:
         stays=given["stay"],
         accepts_changes=given["accept_changes"],
     )
-    may_leave_early()
+    exit_on_sigterm()
     serve(joining, lambda: None, given["parent"])

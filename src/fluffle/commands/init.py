@@ -10,9 +10,9 @@ from typing import Annotated
 
 import typer
 
-from fluffle.base.command_lines import to_paste
+from fluffle.base.command_lines import shell_command
 from fluffle.base.errors import UserError
-from fluffle.base.output_files import trying_to
+from fluffle.base.output_files import explain_os_errors
 
 _TASK = ("my_task.py", "experiment.toml", "README.md")
 #: The kinds of projects. Each kind has a folder in fluffle/start.
@@ -56,7 +56,7 @@ def write_start(folder: Path, kind: str = "keras") -> list[Path]:
     if kind not in KINDS:
         raise UserError(f"--kind {kind}: choose {', '.join(KINDS)}")
     start = Path(str(files("fluffle.start"))) / kind
-    with trying_to(f"write to {folder}"):
+    with explain_os_errors(f"write to {folder}"):
         folder.mkdir(parents=True, exist_ok=True)
         if any(folder.iterdir()):
             raise UserError(f"{folder} is not empty. Choose a new or empty folder.")
@@ -69,4 +69,4 @@ def _next(folder: Path, kind: str) -> str:
     if kind in ("site", "scans"):
         return f"read {folder / 'README.md'}, which explains how to start the sites"
     virtual = ("--clock", "virtual") if kind in ("strategy", "language") else ()
-    return to_paste("run", folder / "experiment.toml", *virtual)
+    return shell_command("run", folder / "experiment.toml", *virtual)

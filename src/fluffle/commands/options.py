@@ -60,9 +60,9 @@ def _class_or_folder(context: typer.Context, task: str | None) -> str | None:
     """Returns the class in ``--task``. A folder names none, and replaces ``FLUFFLE_TASK``."""
     if not (task and os.path.isdir(task)):
         return task
-    from fluffle.plugins.registry import FOLDER, restored
+    from fluffle.plugins.registry import FOLDER, preserve_env_var
 
-    context.with_resource(restored(FOLDER))
+    context.with_resource(preserve_env_var(FOLDER))
     os.environ[FOLDER] = task
     return None
 
@@ -137,7 +137,7 @@ _OF_A_BROKER = {
 }
 
 
-def secure(command: Callable[..., None]) -> Callable[..., None]:
+def credential_options(command: Callable[..., None]) -> Callable[..., None]:
     """Add the options for passwords and certificates to a command that has the parameter ``url``.
     The command receives the values of these options inside the URL.
 
@@ -153,9 +153,9 @@ def secure(command: Callable[..., None]) -> Callable[..., None]:
             given["context"] = context
         files = [given.pop(name) for name in options]
         if given["url"].startswith("amqp"):  # not embedded, local or none
-            from fluffle.broker.rabbitmq.amqp.broker_url import completed
+            from fluffle.broker.rabbitmq.amqp.broker_url import add_url_parameters
 
-            given["url"] = completed(given["url"], *files)
+            given["url"] = add_url_parameters(given["url"], *files)
         command(**given)
 
     hints = get_type_hints(command, include_extras=True)
@@ -182,7 +182,7 @@ def broker_for(context: typer.Context, url: str, clock: str) -> str:
     return url if named or clock != "virtual" else "embedded"
 
 
-def is_typed(context: typer.Context, name: str) -> bool:
+def is_option_given(context: typer.Context, name: str) -> bool:
     """Returns whether the command line has the option of this parameter."""
     source = context.get_parameter_source(name)
     return source is not None and source.name == "COMMANDLINE"
@@ -195,7 +195,7 @@ def _check_broker_is_named(context: typer.Context, url: str, secrets: Mapping[st
     if url.startswith("amqp"):
         return
     for name, flag in (secrets if url == "local" else {**_OF_A_BROKER, **secrets}).items():
-        if is_typed(context, name):
+        if is_option_given(context, name):
             raise UserError(
                 f"{flag} has no effect without a broker. Add --broker amqp://…, or remove {flag}."
             )
@@ -264,8 +264,8 @@ def use_task(task: str | None, data: Path | None, slots: int) -> None:
     if task is None and data is None:
         return
     from fluffle.worker.engines.runtime import configure
-    from fluffle.worker.tasks.registry import use
+    from fluffle.worker.tasks.registry import set_local_task
 
     if task is not None:
         configure(slots)  # before the user's code, which may import TensorFlow
-    use(task, data)
+    set_local_task(task, data)

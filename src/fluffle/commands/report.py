@@ -34,11 +34,11 @@ def report(
         raise UserError(f"--target {target}: an accuracy must be above 0 and at most 1")
     if price is not None and not price < float("inf"):
         raise UserError(f"--price {price}: the price must be a finite number")
-    from fluffle.base.logs import to_stderr, written_by
+    from fluffle.base.logs import redirect_logs, to_stderr
     from fluffle.report import entry_points
     from fluffle.sweeps.results import run_folders
 
-    context.with_resource(written_by(to_stderr))
+    context.with_resource(redirect_logs(to_stderr))
     folder = folders[0] if len(folders) == 1 else folders[0].resolve().parent
     folders = run_folders(folders)  # a sweep's folder stands for its runs
     if not folders:

@@ -8,7 +8,7 @@ from typing import Annotated
 import typer
 
 from fluffle.base.errors import UserError
-from fluffle.base.output_files import may_replace
+from fluffle.base.output_files import check_output_file
 from fluffle.commands import options
 from fluffle.commands.sweep import Target
 
@@ -39,7 +39,7 @@ def results(
         chooses where the table stands on the page.
     json: The same as --format json.
     """
-    from fluffle.base.logs import to_stderr, written_by
+    from fluffle.base.logs import redirect_logs, to_stderr
     from fluffle.run_object import Run
     from fluffle.sweeps import results as made
     from fluffle.tabular.formats import (
@@ -48,7 +48,7 @@ def results(
         check_format,
     )
 
-    context.with_resource(written_by(to_stderr))
+    context.with_resource(redirect_logs(to_stderr))
     kind = "json" if json else kind
     check_format(kind)
     is_printed = kind in PAPER_FORMATS
@@ -69,7 +69,7 @@ def results(
     if over_seeds:
         rows = made.over_seeds(rows, made.settings_in(rows))
     if out is not None:
-        may_replace(out, [SUFFIXES[kind]], "--out")
+        check_output_file(out, [SUFFIXES[kind]], "--out")
     wanted = [name.strip() for name in columns.split(",")] if columns else []
     text = made.write_rows(
         rows, kind, out, wanted=wanted, target=target, caption=text_of, deciding=deciding

@@ -32,15 +32,15 @@ def rollback(
         option.
     version: Use this version.
     """
-    from fluffle.aggregator.ledger.rollback import origin_of, prepare
-    from fluffle.aggregator.ledger.view import opened
+    from fluffle.aggregator.ledger.rollback import origin_of, prepare_rollback
+    from fluffle.aggregator.ledger.view import open_ledger
 
     sites = before_site or []
     if bool(sites) == (version is not None):
         raise UserError("Give either --before-site NAME or --version NUMBER.")
-    with opened(folder) as ledger:
+    with open_ledger(folder) as ledger:
         chosen = _before(ledger, sites) if version is None else _stored(ledger, version)
-        prepare(ledger, chosen, sites, out)
+        prepare_rollback(ledger, chosen, sites, out)
         newest = ledger.latest_version()
     typer.echo(f"{out} begins with version {chosen} of {folder}, whose newest version is {newest}.")
     if sites and (earlier := origin_of(folder)):

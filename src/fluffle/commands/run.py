@@ -12,10 +12,10 @@ from urllib.parse import unquote
 
 import typer
 
-from fluffle.base.command_lines import to_paste
+from fluffle.base.command_lines import shell_command
 from fluffle.base.errors import UserError
 from fluffle.commands import options
-from fluffle.commands.summary import STOPPED, exit_as, print_json
+from fluffle.commands.summary import STOPPED, exit_with_status, print_json
 
 if TYPE_CHECKING:
     from fluffle.schemas import Experiment
@@ -26,7 +26,7 @@ _URLS = ("url", "proxy", "mlflow")
 _OF_ONE_TURN = ("file", "settings", "initial", "data", "one_turn")
 
 
-@options.secure
+@options.credential_options
 def run(
     context: typer.Context,
     file: options.ExperimentFile,
@@ -104,13 +104,13 @@ def run(
         else:
             print_summary(display.console, summary, folder)
         if summary["status"] == "stopped":
-            raise to_resume(context, folder)
-    exit_as(summary)
+            raise log_resume_command(context, folder)
+    exit_with_status(summary)
 
 
 def _broker_of_hosts(context: typer.Context, url: str) -> str:
     """FLUFFLE_BROKER has no effect, because it may be set for other commands in this shell."""
-    if not options.is_typed(context, "url"):
+    if not options.is_option_given(context, "url"):
         return "local"
     if url == "embedded":
         raise UserError("Hosts cannot reach a broker inside this process. Remove --broker.")
@@ -145,9 +145,9 @@ def _print_one_turn(experiment: Experiment, code: Path, client: str, initial: Pa
     print_in_two_columns(Console(highlight=False), rows)
 
 
-def to_resume(context: typer.Context, folder: Path) -> typer.Exit:
+def log_resume_command(context: typer.Context, folder: Path) -> typer.Exit:
     """Log the command that resumes this run. Returns the exception that the caller raises."""
-    again = to_paste(*command_words(context, without="out"), "--out", folder)
+    again = shell_command(*command_words(context, without="out"), "--out", folder)
     _log.warning("Stopped. To resume: %s", again)
     return typer.Exit(STOPPED)
 

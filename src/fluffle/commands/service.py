@@ -18,10 +18,10 @@ from typing import Protocol
 from prometheus_client import CollectorRegistry
 
 from fluffle.base.errors import UserError, printable
-from fluffle.base.signals import end_with, stopping
+from fluffle.base.signals import stop_on_signal, stop_with_parent
 from fluffle.broker.rabbitmq.broker import HEARTBEAT_S, RabbitMQBroker
-from fluffle.monitor.health_checks import Readiness, served
-from fluffle.monitor.prometheus import new_registry, tell_service
+from fluffle.monitor.health_checks import Readiness, serve_probes
+from fluffle.monitor.prometheus import new_registry, register_service_info
 
 _log = logging.getLogger(__name__)
 
@@ -49,7 +49,7 @@ def connect(
 
 
 @contextmanager
-def metrics_at(
+def metrics_endpoint(
     address: str, port: int | None, role: str, federation: str
 ) -> Iterator[tuple[CollectorRegistry, Readiness]]:
     """Inside this context, serve the registered metrics and the health checks on this port. Without
@@ -57,10 +57,10 @@ def metrics_at(
     """
     registry = new_registry()
     readiness = Readiness()
-    tell_service(registry, role, federation)
+    register_service_info(registry, role, federation)
     with ExitStack() as stack:
         if port is not None:
-            url = stack.enter_context(served(registry, port, address, readiness))
+            url = stack.enter_context(serve_probes(registry, port, address, readiness))
             _log.info("metrics: %s", url)
         yield registry, readiness
 
@@ -71,7 +71,7 @@ def default_name(role: str) -> str:
     return f"{role}-{host}-{os.getpid()}"
 
 
-def may_leave_early(code: int = 0) -> None:
+def exit_on_sigterm(code: int = 0) -> None:
     """End cleanly after SIGTERM, even while TensorFlow is imported or the broker is away."""
     signal.signal(signal.SIGTERM, lambda number, frame: sys.exit(code))
 
@@ -80,7 +80,7 @@ def wait_for_signal(outcome: str) -> None:
     """Wait for SIGTERM or Ctrl-C, because some supervisors restart every process that ends."""
     stopped = threading.Event()
     _log.info("The run is %s. Waiting for SIGTERM or Ctrl-C.", outcome)
-    with stopping(stopped.set):
+    with stop_on_signal(stopped.set):
         while not stopped.wait(1.0):
             pass
 
@@ -118,9 +118,9 @@ def serve(
         time.sleep(_LEAVE_S)
         os._exit(1)  # a training may take very long, and its result is no longer needed
 
-    end_with(parent, leave)
+    stop_with_parent(parent, leave)
     try:
-        with stopping(stop):
+        with stop_on_signal(stop):
             service.run()
         _log.info("done")
     finally:

@@ -13,9 +13,9 @@ def show(folder: Path, json: options.OneLine = False) -> None:
     from rich.console import Console
 
     from fluffle.aggregator.ledger.experiment_record import read_environments
-    from fluffle.config.differences import not_defaults, shown
+    from fluffle.config.differences import format_value, not_defaults
     from fluffle.monitor.stall_diagnosis import rejected_text
-    from fluffle.monitor.terminal_display import print_in_two_columns, readable, with_detail
+    from fluffle.monitor.terminal_display import metric_rows, print_in_two_columns, status_text
     from fluffle.run_object import Run
     from fluffle.schemas.metrics.client_spread import OF_SITES
 
@@ -33,14 +33,14 @@ def show(folder: Path, json: options.OneLine = False) -> None:
     time = f"{summary['wall_s']:,.1f} s" if virtual_s is None else f"{virtual_s:,.1f} s (virtual)"
     rows = [
         ("run", summary["run_id"]),
-        ("status", with_detail(summary)),
+        ("status", status_text(summary)),
         ("clock", run.clock),
         ("versions", f"{summary['versions']:,}"),
         ("updates", f"{summary['updates_counted']:,} counted, {lost}"),
-        *readable(summary["metrics"], run.experiment.experiment.best_by),
+        *metric_rows(summary["metrics"], run.experiment.experiment.best_by),
         *([("measured on", OF_SITES)] if summary.get("measured_on") == OF_SITES else []),
         ("time", time),
-        *[(name, shown(value)) for name, value in settings.items()],
+        *[(name, format_value(value)) for name, value in settings.items()],
     ]
     for found in environments:
         packages = ", ".join(f"{k} {v}" for k, v in found.get("packages", {}).items())

@@ -13,8 +13,8 @@ from urllib.parse import unquote, urlsplit
 import typer
 from filelock import FileLock
 
-from fluffle.base.errors import MayPass, UserError, needs
-from fluffle.base.output_files import may_replace
+from fluffle.base.errors import MayPass, UserError, requires_extra
+from fluffle.base.output_files import check_output_file
 from fluffle.commands import broker, options, site_studies
 from fluffle.commands.site_studies import Folder
 from fluffle.site.setup.folder import (
@@ -29,7 +29,7 @@ from fluffle.site.setup.folder import (
 
 if TYPE_CHECKING:
     from fluffle.broker.rabbitmq.worker_port import RabbitMQWorkerPort
-    from fluffle.site.dry_run import Trial
+    from fluffle.site.dry_run import DryRunResult
     from fluffle.site.gate.gate import Gate
     from fluffle.site.policy.rules import SitePolicy
 
@@ -72,7 +72,7 @@ def invite(
     vhost: RabbitMQ's virtual host. Default: the virtual host in --broker.
     """
     from fluffle.broker.admin.definitions import definitions_of
-    from fluffle.broker.admin.permissions import of_resident
+    from fluffle.broker.admin.permissions import site_rights
     from fluffle.broker.topology import Topology
     from fluffle.site.policy.rules import SitePolicy
 
@@ -92,7 +92,7 @@ def invite(
         )
     vhost = vhost or unquote(parts.path[1:]) or "/"
     file = out or Path(f"{name}.invitation.json")
-    may_replace(file, [".json"], "--out")
+    check_output_file(file, [".json"], "--out")
     if policy is not None:
         SitePolicy.read(policy)
     try:
@@ -103,14 +103,14 @@ def invite(
     words = {name: ""}
     if passwords is not None:
         words = broker.keep_passwords(passwords, [name], redraw=[name] if redraw else [])
-    rights = {name: of_resident(Topology(federation), name)}
+    rights = {name: site_rights(Topology(federation), name)}
     if api:
-        from fluffle.broker.admin.existing_users import beside_others
+        from fluffle.broker.admin.existing_users import merge_existing_users
         from fluffle.broker.admin.management_api import Management
 
         management = Management(api, api_password_file, tls_ca or ca)
         tables = definitions_of([federation], vhost, rights, words, sites=[name])
-        management.take(beside_others(management, tables, words, [name] if redraw else ()))
+        management.take(merge_existing_users(management, tables, words, [name] if redraw else ()))
     else:
         broker.print_site(passwords, name, federation, vhost, rights[name], redraw)
     named = parts._replace(netloc=f"{name}@{parts.netloc}").geturl()
@@ -188,15 +188,15 @@ def init(
 
 
 def _say_what_leaves(folder: Path) -> None:
-    from fluffle.site.policy.description import what_code_reaches, what_leaves
+    from fluffle.site.policy.description import describe_isolation, disclosure_lines
     from fluffle.site.policy.rules import SitePolicy
-    from fluffle.site.studies.review import visible
+    from fluffle.site.studies.review import escape_unprintable
 
     policy = SitePolicy.read(folder / POLICY)
     typer.echo(f"{folder / POLICY} lets this leave the site:")
-    for line in what_leaves(policy):
-        typer.echo(f"  {visible(line)}")
-    typer.echo(what_code_reaches(policy.code.sandbox))
+    for line in disclosure_lines(policy):
+        typer.echo(f"  {escape_unprintable(line)}")
+    typer.echo(describe_isolation(policy.code.sandbox))
 
 
 @app.command(cls=options.Command)
@@ -259,7 +259,7 @@ def sign(
     broker.check_site_name(name)
     keys = _keys()
     file = out or Path(f"{name}.pem")
-    may_replace(file, [".pem"], "--out")
+    check_output_file(file, [".pem"], "--out")
     write_file(file, keys.sign(name, request, ca, ca_key, days))
     typer.echo(f"Send {file} to {name}. Key (SHA-256): {keys.fingerprint(request)}")
 
@@ -277,7 +277,7 @@ def _keys() -> ModuleType:
     """Returns ``fluffle.site.setup.certificates``. Raises: UserError if cryptography is not
     installed.
     """
-    with needs("secure", "Keys and certificates need cryptography"):
+    with requires_extra("secure", "Keys and certificates need cryptography"):
         from fluffle.site.setup import certificates as site_keys
     return site_keys
 
@@ -333,10 +333,10 @@ def _warn_if_no_sandbox(site: SiteFolder, policy: SitePolicy) -> None:
 
 def _train_once(
     site: SiteFolder, policy: SitePolicy, experiment: Path | None, study: str, federation: str
-) -> Trial:
+) -> DryRunResult:
     from fluffle.schemas.secure_masks import signer_key
     from fluffle.site.dry_run import dry_run
-    from fluffle.site.policy.description import what_code_reaches
+    from fluffle.site.policy.description import describe_isolation
     from fluffle.site.studies.approval import studies_of
     from fluffle.site.studies.task_choice import own_source
     from fluffle.worker.files.study_columns.mapping_file import read_mapping
@@ -360,7 +360,7 @@ def _train_once(
         typer.echo(f"this site signs its updates for secure aggregation with the key {public}")
     if objection := policy.objection_to_task(sha256):
         raise UserError(objection)
-    typer.echo(what_code_reaches(policy.code.sandbox))
+    typer.echo(describe_isolation(policy.code.sandbox))
     return dry_run(site, source, policy, experiment, approved)
 
 
@@ -374,7 +374,7 @@ def join(
     parent: options.Parent = 0,
 ) -> None:
     """Train on the site's data until the run ends. The site sends only what its policy allows."""
-    from fluffle.site.setup.process_lock import running
+    from fluffle.site.setup.process_lock import hold_site_lock
 
     site = SiteFolder.read(folder)
     metrics = metrics_address, metrics_port
@@ -387,7 +387,7 @@ def join(
             _join(replace(site, task="", data=""), only, stay, metrics, parent)
         return
     site = site.placed()
-    with running(site):
+    with hold_site_lock(site):
         if stay and site.data:
             _check_data(site)
         _join_all(site, stay, metrics)
@@ -432,7 +432,7 @@ for command in (
 
 
 def _join_all(site: SiteFolder, stay: bool, metrics: tuple[str, int | None]) -> None:
-    from fluffle.base.signals import stopping
+    from fluffle.base.signals import stop_on_signal
     from fluffle.site.setup.further_federations import FurtherFederations
 
     further = FurtherFederations(site, stay)
@@ -442,7 +442,7 @@ def _join_all(site: SiteFolder, stay: bool, metrics: tuple[str, int | None]) -> 
         further.stop()
         raise
     finally:
-        with stopping(further.stop):
+        with stop_on_signal(further.stop):
             failed = further.wait()
     if failed:
         raise UserError(f"The site has failed in the federation {failed[0]}. The log says why.")
@@ -456,12 +456,12 @@ def _join(
     parent: int = 0,
     on_stop: Callable[[], None] = lambda: None,
 ) -> None:
-    from fluffle.commands.site_join import SiteOptions, reside
+    from fluffle.commands.site_join import SiteOptions, run_site
     from fluffle.site.audit_log import AuditLog
     from fluffle.site.gate.gate import Gate
     from fluffle.site.policy.reloading import PolicyFile
     from fluffle.site.policy.rules import SitePolicy
-    from fluffle.site.studies.store import Studies
+    from fluffle.site.studies.store import StudyStore
     from fluffle.site.training_process.launch_settings import launches_of
     from fluffle.worker.services.client_state_store import STATES
 
@@ -484,7 +484,7 @@ def _join(
     )
     site.check()
     if not joined.task and (
-        policy.studies.proposals or Studies(joined.folder, records).all() or parent
+        policy.studies.proposals or StudyStore(joined.folder, records).all() or parent
     ):
         _log.info(
             f"in the federation {federation}, this site trains only the studies that it approves"
@@ -501,6 +501,6 @@ def _join(
     # If the user keeps this hash, a later check can show whether the log was replaced.
     _log.info(f"the last hash in {audit.path} is {audit.head}")
     try:
-        reside(site, gated, on_stop)
+        run_site(site, gated, on_stop)
     finally:
         _log.info(f"the last hash in {audit.path} is {audit.head}")

@@ -15,27 +15,27 @@ from pydantic import ValidationError
 
 from fluffle.base.durable_files import make_folders
 from fluffle.base.key_file import private_key
-from fluffle.base.signals import stopping_at_once
+from fluffle.base.signals import stop_from_thread
 from fluffle.broker.errors import CertificateRefused, ProxyRefused
 from fluffle.broker.rabbitmq.amqp.connection import refused_backoff
 from fluffle.broker.rabbitmq.broker import RabbitMQBroker
 from fluffle.broker.rabbitmq.worker_port import RabbitMQWorkerPort
-from fluffle.commands.service import connect, may_leave_early, metrics_at, serve
+from fluffle.commands.service import connect, exit_on_sigterm, metrics_endpoint, serve
 from fluffle.monitor.prometheus import WorkerMetrics
 from fluffle.monitor.transfer_bar import transfer_bar
 from fluffle.plugins.registry import FOLDER
 from fluffle.schemas import Experiment, UserError
 from fluffle.site.gate.gate import Gate
-from fluffle.site.page.activity_file import Activity, showing
+from fluffle.site.page.activity_file import Activity, publish_activity
 from fluffle.site.policy.rules import OpenPolicy, SitePolicy
 from fluffle.site.service.model_store import MODELS
-from fluffle.site.service.service import ResidentService
+from fluffle.site.service.service import SiteService
 from fluffle.site.setup.folder import SECRET
-from fluffle.site.studies.store import Studies
+from fluffle.site.studies.store import StudyStore
 from fluffle.site.studies.task_choice import own_source
-from fluffle.site.training_process.launcher import Launches
-from fluffle.site.training_process.protocol import Source
-from fluffle.site.training_process.task_proxy import SiteTask
+from fluffle.site.training_process.launcher import Launcher
+from fluffle.site.training_process.protocol import TaskSource
+from fluffle.site.training_process.task_proxy import TaskProxy
 from fluffle.worker.datasets.cache import state_folder
 from fluffle.worker.engines.device_choice import take_gpu
 from fluffle.worker.services.client_state_store import ClientStates
@@ -68,7 +68,7 @@ class SiteOptions:
     connect_timeout: float | None = None
     #: The id of a process. When this process ends, the site stops, too. 0: no process.
     parent: int = 0
-    launches: Launches = field(default_factory=Launches)
+    launches: Launcher = field(default_factory=Launcher)
     #: The policy at the start.
     policy: SitePolicy = field(default_factory=OpenPolicy)
 
@@ -88,7 +88,7 @@ class SiteOptions:
             )
 
 
-def reside(
+def run_site(
     site: SiteOptions,
     gated: Callable[[RabbitMQWorkerPort], Gate],
     on_stop: Callable[[], None] = lambda: None,
@@ -99,15 +99,15 @@ def reside(
         broker.
     on_stop: called when the site is told to stop.
     """
-    may_leave_early()
+    exit_on_sigterm()
     own = own_source(site.task, site.data)
     if not site.launches.launch.launcher:  # its machine has other GPUs, and a job may wait for long
         take_gpu(state_folder())
         _try_out(site, own)
     broker = connect(site.url, site.federation, site.client, site.connect_timeout)
-    with metrics_at(*site.metrics, "site", site.federation) as (registry, ready):
+    with metrics_endpoint(*site.metrics, "site", site.federation) as (registry, ready):
         records = site.records or site.folder
-        with showing(records, lambda: _CONNECTING):
+        with publish_activity(records, lambda: _CONNECTING):
             port = _first_connection(broker, site)
         ready.waits = port.waits
         gate = gated(port)
@@ -118,13 +118,13 @@ def reside(
             gate.close()
             os._exit(1)  # Python cannot end the thread that hangs
 
-        service = ResidentService(
+        service = SiteService(
             gate,
             site.client,
             stay=site.stay,
             states=ClientStates(site.state, memory_bytes=0),
             models_folder=records / MODELS if records else site.state / MODELS / site.client,
-            studies=Studies(site.folder, records) if site.folder else None,
+            studies=StudyStore(site.folder, records) if site.folder else None,
             secret=_secret(site),
             on_model=metrics.on_model,
             on_turn=metrics.on_turn,
@@ -138,16 +138,16 @@ def reside(
 
         with (
             transfer_bar(port.progress),
-            showing(records, activity),
-            stopping_at_once(service.stop),
+            publish_activity(records, activity),
+            stop_from_thread(service.stop),
         ):
             serve(service, gate.close, site.parent, on_stop)
 
 
-def _try_out(site: SiteOptions, own: Source) -> None:
+def _try_out(site: SiteOptions, own: TaskSource) -> None:
     """Find mistakes at the start, not in the first run. Raises: UserError for the own task's."""
     if site.task or not site.folder:
-        with closing(SiteTask(own, site.launches, lambda: site.policy)) as task:
+        with closing(TaskProxy(own, site.launches, lambda: site.policy)) as task:
             task.check(None)
 
 

@@ -11,15 +11,15 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from fluffle.base.errors import UserError, needs, printable
+from fluffle.base.errors import UserError, printable, requires_extra
 from fluffle.commands import options
 from fluffle.commands.summary import print_json
 from fluffle.site.setup.folder import SiteFolder, write_file
 
 if TYPE_CHECKING:
     from fluffle.site.studies.approval import Inputs, SiteStudy
-    from fluffle.site.studies.store import KeptStudy
-    from fluffle.site.training_process.protocol import Source
+    from fluffle.site.studies.store import StoredStudy
+    from fluffle.site.training_process.protocol import TaskSource
 
 Folder = Annotated[Path, typer.Argument(help="The site's folder.")]
 _HASH = "The study's hash, or at least its first 12 digits."
@@ -46,7 +46,7 @@ def page(
     port: The port on this machine. 0: any free port.
     link: Only print the next link to the page that already runs on --port.
     """
-    with needs("watch", "The page needs {}"):
+    with requires_extra("watch", "The page needs {}"):
         from fluffle.base.local_server import ADDRESS
         from fluffle.site.page.authentication import Access
         from fluffle.site.page.server import SiteServer
@@ -82,7 +82,7 @@ def studies(
     html: Write the study to this file, as a page to print and sign.
     data: Show instead whether this table, or this folder of scans, fits the study's columns.
     """
-    from fluffle.base.output_files import may_replace
+    from fluffle.base.output_files import check_output_file
     from fluffle.site.studies.approval import Inputs, studies_of
 
     if html is not None and (json or not study):
@@ -94,7 +94,7 @@ def studies(
     if json:
         print_json({"studies": [_as_json(one) for one in found]})
     elif html is not None:
-        may_replace(html, [".html"], "--html")
+        check_output_file(html, [".html"], "--html")
         write_file(html, found[0].review().page())
         typer.echo(f"{html}: open it in a browser, and print it")
     elif data or like:
@@ -168,8 +168,8 @@ def report(
     pages = ["\n".join(one.report().lines()) for one in found]
     typer.echo("\n\n\n".join(pages) or "No study was proposed. See fluffle audit export.")
     for one in found:
-        if one.outflow.damage:
-            raise UserError(one.outflow.damage)
+        if one.disclosures.damage:
+            raise UserError(one.disclosures.damage)
 
 
 def errors(
@@ -196,7 +196,9 @@ def errors(
     typer.echo(BEFORE_RELEASE if shown else f"The site has kept no error of the {found.kept}.")
 
 
-def approved_source(site: SiteFolder, study: str, federation: str) -> tuple[Source, KeptStudy]:
+def approved_source(
+    site: SiteFolder, study: str, federation: str
+) -> tuple[TaskSource, StoredStudy]:
     """Returns a study's code and data, and this study. Raises: UserError unless it is approved."""
     from fluffle.site.studies.task_choice import study_source
 
@@ -218,7 +220,7 @@ def _print_list(found: list[SiteStudy]) -> None:
     readers = {one.federation: one for one in found}  # each log is read only once
     for one in found:
         kept = one.kept
-        usage = readers[one.federation].outflow.usage
+        usage = readers[one.federation].disclosures.usage
         is_used_up = kept.decision and usage.objection(
             kept.decision, "evaluations" if kept.only_validates else "trainings"
         )
@@ -240,15 +242,19 @@ def _show_progress(done: int, total: int) -> None:
 
 
 def _print_fit(found: SiteStudy, inputs: Inputs) -> None:
-    from fluffle.site.studies.review import visible
+    from fluffle.site.studies.review import escape_unprintable
 
     fit = found.fit(inputs)
     for fault in (fault for one in fit.columns for fault in one.faults):
-        typer.echo(visible(fault))
+        typer.echo(escape_unprintable(fault))
     width = max(len(one.column.name) for one in fit.columns)
     for one in fit.columns:
-        typer.echo(visible(f"{one.column.name:{width}}  {'ok' if one.fits else 'NO'}  {one.text}"))
-    typer.echo("\n".join(map(visible, [*fit.notes, fit.verdict])))
+        typer.echo(
+            escape_unprintable(
+                f"{one.column.name:{width}}  {'ok' if one.fits else 'NO'}  {one.text}"
+            )
+        )
+    typer.echo("\n".join(map(escape_unprintable, [*fit.notes, fit.verdict])))
 
 
 def _as_json(found: SiteStudy) -> dict[str, object]:

@@ -15,7 +15,7 @@ from fluffle.commands.summary import print_json
 if TYPE_CHECKING:
     from rich.console import Console
 
-    from fluffle.organiser.statistics.pooling import Pooled, PooledColumn, Spread, Total
+    from fluffle.organiser.statistics.pooling import PooledColumn, PooledStatistics, Spread, Total
 
 _ALL = "all sites"
 _WITHHELD = "withheld"
@@ -23,7 +23,7 @@ _WITHHELD = "withheld"
 _SHOWN_COLUMNS = 100
 
 
-@options.secure
+@options.credential_options
 def statistics(
     file: options.ExperimentFile,
     url: options.BrokerUrl,
@@ -45,7 +45,7 @@ def statistics(
 
     from fluffle.config.lookup import load_source
     from fluffle.organiser.statistics.pooled_encoding import is_encoded
-    from fluffle.organiser.statistics.pooling import Pooled
+    from fluffle.organiser.statistics.pooling import PooledStatistics
     from fluffle.organiser.statistics.requests import ask_for_statistics
 
     experiment, code = load_source(file, settings or [], os.environ)
@@ -53,7 +53,7 @@ def statistics(
     without = [f"{site}: {why}" for site, why in absent.items()]
     if not answers:
         raise UserError(f"No site has sent statistics. {'; '.join(without)}")
-    pooled = Pooled(answers)
+    pooled = PooledStatistics(answers)
     if json:
         print_json(_as_json(pooled, absent))
         return
@@ -69,7 +69,7 @@ def statistics(
         console.print(printable(line, 2000), style="yellow", soft_wrap=True)
 
 
-def _normalization(pooled: Pooled) -> dict[str, list[float]]:
+def _normalization(pooled: PooledStatistics) -> dict[str, list[float]]:
     """Returns the arguments of a Normalization. It does not change columns without a spread."""
     spreads = [column.spread for column in pooled.inputs()]
     return {
@@ -78,7 +78,7 @@ def _normalization(pooled: Pooled) -> dict[str, list[float]]:
     }
 
 
-def _as_json(pooled: Pooled, absent: dict[str, str]) -> dict[str, Any]:
+def _as_json(pooled: PooledStatistics, absent: dict[str, str]) -> dict[str, Any]:
     from fluffle.organiser.statistics.pooled_encoding import arguments_of, is_encoded
 
     has_model_inputs = bool(pooled.inputs()) and not is_encoded(pooled)
@@ -116,7 +116,7 @@ def _print_table(console: Console, rows: list[list[str]]) -> None:
     console.print()
 
 
-def _print_counts(console: Console, pooled: Pooled) -> None:
+def _print_counts(console: Console, pooled: PooledStatistics) -> None:
     answers = pooled.answers
     rows = [["", "site", "examples", "share"]]
     for site, answer in answers.items():
@@ -131,7 +131,7 @@ def _print_counts(console: Console, pooled: Pooled) -> None:
     _print_table(console, rows)
 
 
-def _print_columns(console: Console, pooled: Pooled) -> None:
+def _print_columns(console: Console, pooled: PooledStatistics) -> None:
     from fluffle.organiser.statistics.pooled_encoding import pooled_categories
 
     if len(pooled.columns) > _SHOWN_COLUMNS:
@@ -161,7 +161,7 @@ def _rows(column: PooledColumn) -> list[list[str]]:
     return rows
 
 
-def _print_normalization(console: Console, pooled: Pooled) -> None:
+def _print_normalization(console: Console, pooled: PooledStatistics) -> None:
     inputs = pooled.inputs()
     if not any(column.spread for column in inputs) or len(inputs) > _SHOWN_COLUMNS:
         return
@@ -176,7 +176,7 @@ def _print_normalization(console: Console, pooled: Pooled) -> None:
     console.print()
 
 
-def _print_encoding(console: Console, pooled: Pooled) -> None:
+def _print_encoding(console: Console, pooled: PooledStatistics) -> None:
     from fluffle.organiser.statistics.pooled_encoding import arguments_of, count_of_inputs
 
     arguments = arguments_of(pooled)

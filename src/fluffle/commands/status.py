@@ -27,7 +27,7 @@ _WHY_UNSEEN = {
 }
 
 
-@options.secure
+@options.credential_options
 def status(
     folder: Annotated[Path | None, typer.Argument()] = None,
     url: Annotated[str, typer.Option("--broker", envvar="FLUFFLE_BROKER")] = "",
@@ -48,9 +48,9 @@ def status(
         raise UserError("Give a run folder, a broker (--broker amqp://…), or both.")
     found: dict[str, Any] = {}
     if folder is not None:
-        found["run"] = of_folder(folder)
+        found["run"] = folder_status(folder)
     if url:
-        found["broker"] = of_broker(url, federation)
+        found["broker"] = broker_status(url, federation)
     if json:
         print_json(found)
         return
@@ -61,15 +61,15 @@ def status(
         _print_broker(console, found["broker"])
 
 
-def of_folder(folder: Path) -> dict[str, Any]:
+def folder_status(folder: Path) -> dict[str, Any]:
     """Returns the run's status from its ledger."""
-    from fluffle.aggregator.ledger.experiment_record import trained_on
+    from fluffle.aggregator.ledger.experiment_record import training_devices
     from fluffle.aggregator.ledger.facts.failed_clients import failed_clients
     from fluffle.aggregator.ledger.facts.quality_decline import decline_of
     from fluffle.aggregator.ledger.facts.version_sizes import small_versions
-    from fluffle.aggregator.ledger.view import facts, opened
+    from fluffle.aggregator.ledger.view import open_ledger, read_run_facts
     from fluffle.monitor.decline_warning import decline_warning
-    from fluffle.monitor.live.run_snapshot import glimpse_in
+    from fluffle.monitor.live.run_snapshot import read_status_file
     from fluffle.monitor.stall_diagnosis import (
         why_it_waits,
         why_no_room,
@@ -77,14 +77,14 @@ def of_folder(folder: Path) -> dict[str, Any]:
         why_rejected,
     )
 
-    with opened(folder) as ledger:
+    with open_ledger(folder) as ledger:
         failed = failed_clients(ledger, only_unsolved=True)
-        now = facts(ledger)
+        now = read_run_facts(ledger)
         best = ledger.best()
         decline = decline_of(ledger)
         small = small_versions(ledger)
     status = now.status
-    live = glimpse_in(folder, now.run_id) if status == "running" else None
+    live = read_status_file(folder, now.run_id) if status == "running" else None
     free = shutil.disk_usage(folder).free
     return {
         "run_id": now.run_id,
@@ -106,7 +106,7 @@ def of_folder(folder: Path) -> dict[str, Any]:
         "failed_clients": [asdict(client) for client in failed],
         "dropouts": now.dropouts,
         "metrics": now.of_model,
-        "trained_on": trained_on(folder),
+        "trained_on": training_devices(folder),
         "transfers": live.transfers if live else {},
         "slow_link": live.slow_link if live else "",
         "best_version": best[0] if best else None,
@@ -127,13 +127,13 @@ def _sizes_in(folder: Path) -> list[int]:
     return found
 
 
-def of_broker(url: str, federation: str) -> dict[str, Any]:
+def broker_status(url: str, federation: str) -> dict[str, Any]:
     """Returns the status from the broker, for a user who can only read."""
-    from fluffle.broker.admin.federation_state import inspect_federation, last_glimpse
+    from fluffle.broker.admin.federation_state import inspect_federation, read_last_status
     from fluffle.monitor.stall_diagnosis import STOPPED, VANISHED, why_it_waits
 
     view = inspect_federation(url, federation)
-    live = last_glimpse(url, federation)
+    live = read_last_status(url, federation)
     newest = view.newest
     without_leader = {"": VANISHED, "stopped": STOPPED} if view.led is False else {}
     keys = ("run_id", "epoch", "version", "attempt", "final")
@@ -167,14 +167,14 @@ def _print_run(console: Console, run: dict[str, Any]) -> None:
     from fluffle.aggregator.ledger.facts.sites import Site
     from fluffle.monitor.participation_warnings import failed_client_rows, small_version_rows
     from fluffle.monitor.stall_diagnosis import rejected_text, why_rejected
-    from fluffle.monitor.terminal_display import print_in_two_columns, with_detail
+    from fluffle.monitor.terminal_display import print_in_two_columns, status_text
     from fluffle.schemas.metrics.criterion import metric_text
     from fluffle.tabular.table import PrintedTable
     from fluffle.tabular.terminal import as_rich_table
 
     rejected = rejected_text(run["updates_rejected"])
     lines = [
-        ("run", f"{run['run_id']}: {with_detail(run)}"),
+        ("run", f"{run['run_id']}: {status_text(run)}"),
         ("waits", run["waits"] or None),
         ("version", f"{run['versions']} of {run['of_versions']}, made {_ago(run['made_at'])}"),
         ("updates", f"{run['updates_counted']} counted, {rejected}"),

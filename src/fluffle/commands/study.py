@@ -24,7 +24,7 @@ app = typer.Typer(
 
 
 @app.command(cls=options.Command)
-@options.secure
+@options.credential_options
 def propose(
     file: options.ExperimentFile,
     url: options.BrokerUrl,
@@ -62,8 +62,8 @@ def propose(
     from fluffle.sweeps.as_study import study_of_sweep
 
     with (
-        logs.once_each(experiment_log),
-        logs.once_each(logging.getLogger("fluffle.organiser.studies.proposals")),
+        logs.deduplicate_logs(experiment_log),
+        logs.deduplicate_logs(logging.getLogger("fluffle.organiser.studies.proposals")),
     ):
         _, code = load_source(file, settings or [], os.environ)  # its errors name the file
         document, _ = changed_source(file, settings or [], os.environ)
@@ -84,7 +84,7 @@ def propose(
 
 
 @app.command(cls=options.Command)
-@options.secure
+@options.credential_options
 def retract(
     study: Annotated[str, typer.Argument(metavar="HASH")],
     url: options.BrokerUrl,
@@ -118,7 +118,7 @@ app.command(cls=options.Command)(table)
 
 
 @app.command(cls=options.Command)
-@options.secure
+@options.credential_options
 def status(
     url: options.BrokerUrl, federation: str = "fluffle", json: options.OneObject = False
 ) -> None:

@@ -10,12 +10,12 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from fluffle.base.errors import UserError, needs
-from fluffle.base.output_files import may_replace, trying_to
+from fluffle.base.errors import UserError, requires_extra
+from fluffle.base.output_files import check_output_file, explain_os_errors
 from fluffle.commands import options
 
 if TYPE_CHECKING:
-    from fluffle.organiser.study_table.assessment import Inquiry
+    from fluffle.organiser.study_table.assessment import SiteAssessor
     from fluffle.organiser.study_table.model_selection import ChosenVersion
     from fluffle.organiser.study_table.rows import StudyResult
 
@@ -24,7 +24,7 @@ _log = logging.getLogger(__name__)
 _FIGURES = "study-figures"
 
 
-@options.secure
+@options.credential_options
 def table(
     context: typer.Context,
     folders: list[Path],
@@ -50,8 +50,8 @@ def table(
     wait: How many seconds the sites may take for each model.
     data: For a simulation: the place of its data, if they have moved.
     """
-    from fluffle.base.logs import to_stderr, written_by
-    from fluffle.organiser.study_table.assessment import Inquiry
+    from fluffle.base.logs import redirect_logs, to_stderr
+    from fluffle.organiser.study_table.assessment import SiteAssessor
     from fluffle.organiser.study_table.model_selection import choices_among
     from fluffle.organiser.study_table.rows import StudyResult
     from fluffle.schemas.tables.participation import SITE_NAME
@@ -64,11 +64,11 @@ def table(
         check_format,
     )
 
-    context.with_resource(written_by(to_stderr))
+    context.with_resource(redirect_logs(to_stderr))
     kind = kind or FORMAT_BY_SUFFIX.get(out.suffix if out else "", "markdown")
     check_format(kind)
     if out is not None:
-        may_replace(out, [SUFFIXES[kind]], "--out")
+        check_output_file(out, [SUFFIXES[kind]], "--out")
     for name in validator or ():
         if not re.fullmatch(SITE_NAME, name):
             raise UserError(f"--validator {name}: give one site's name, and repeat the option")
@@ -78,7 +78,7 @@ def table(
         if lacking := len(sweep) - len(sweep.runs):
             _log.warning(f"{lacking} of the {len(sweep)} runs in {sweep.folder} have not finished")
     choices = choices_among(run_folders(folders))
-    inquiry = Inquiry(url, federation, wait, validator or (), again)
+    inquiry = SiteAssessor(url, federation, wait, validator or (), again)
     for choice in choices:
         for version in choice.versions:
             _assess(version, inquiry, data)
@@ -88,7 +88,7 @@ def table(
     _draw(results, folders[0] / _FIGURES)
 
 
-def _assess(version: ChosenVersion, inquiry: Inquiry, data: Path | None) -> None:
+def _assess(version: ChosenVersion, inquiry: SiteAssessor, data: Path | None) -> None:
     from fluffle.organiser.study_table.assessment import assess_simulated
 
     is_due = inquiry.again or inquiry.further or not version.findings()
@@ -120,9 +120,9 @@ def _write(results: Sequence[StudyResult], kind: str, out: Path | None) -> str |
 
 def _draw(results: Sequence[StudyResult], folder: Path) -> None:
     try:
-        with needs("report", "The figures need {}"):
+        with requires_extra("report", "The figures need {}"):
             from fluffle.report.study_figures import save_study_figures
-        with trying_to(f"write the figures to {folder}"):
+        with explain_os_errors(f"write the figures to {folder}"):
             folder.mkdir(exist_ok=True)
             names = [name for one in results for name, _ in save_study_figures(one, folder)]
     except UserError as error:  # the table is there

@@ -18,7 +18,7 @@ def print_json(found: dict[str, Any]) -> None:
     typer.echo(json.dumps(found))
 
 
-def exit_as(summary: dict[str, Any]) -> None:
+def exit_with_status(summary: dict[str, Any]) -> None:
     """Exit with code 0 after success, 2 after a failure, and 1 if ``aggregation.on_deadline =
     "abort"`` ended the run.
     """

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from fluffle.base.command_lines import to_paste
+from fluffle.base.command_lines import shell_command
 from fluffle.base.errors import UserError
 from fluffle.base.toml_text import from_toml
 from fluffle.commands import options
@@ -43,7 +43,7 @@ Ranges = Annotated[list[str] | None, typer.Option("--range", metavar="KEY=LOW..H
 Draws = Annotated[int | None, typer.Option(min=1)]
 
 
-@options.secure
+@options.credential_options
 def sweep(
     context: typer.Context,
     file: options.ExperimentFile,
@@ -91,12 +91,12 @@ def sweep(
         allow.
     json: Print a JSON object as the last line on stdout.
     """
-    from fluffle.base.logs import to_stderr, written_by
+    from fluffle.base.logs import redirect_logs, to_stderr
     from fluffle.commands.run import command_words
     from fluffle.sweeps.sweep import SweepStopped
     from fluffle.sweeps.sweep import sweep as run_sweep
 
-    context.with_resource(written_by(to_stderr))
+    context.with_resource(redirect_logs(to_stderr))
     document, code = changed_source(file, settings or [], os.environ)
     chosen = grid_of(document, grid, cases, ranges, random)
     table = document.get("participation")
@@ -125,7 +125,7 @@ def sweep(
             federation=federation,
         )
     except SweepStopped as stopped:
-        again = to_paste(*command_words(context, without="out"), "--out", stopped.sweep.folder)
+        again = shell_command(*command_words(context, without="out"), "--out", stopped.sweep.folder)
         _log.warning("Stopped after %d of %d runs. To continue: %s",
                      len(stopped.sweep.runs), len(stopped.sweep), again)  # fmt: skip
         raise typer.Exit(STOPPED) from None
@@ -279,11 +279,11 @@ def _print(done: Sweep, target: float | None) -> None:
     console.print(f"tables  {folder / 'table.csv'}, {folder / 'runs.csv'}", soft_wrap=True)
     wanted = () if target is None else ("--target", str(target))
     paper = ("--over-seeds", "--format", "latex", "--caption")
-    console.print(f"paper   {to_paste('results', folder, *paper, *wanted)}", soft_wrap=True)
+    console.print(f"paper   {shell_command('results', folder, *paper, *wanted)}", soft_wrap=True)
     if any(one.residents or one.validators for one in done.plan.experiments):
         broker = " --broker …" if done.plan.experiments[0].residents else ""
-        console.print(f"sites   {to_paste('study', 'table', folder)}{broker}", soft_wrap=True)
-    console.print(f"report  {to_paste('report', folder, *wanted)}", soft_wrap=True)
+        console.print(f"sites   {shell_command('study', 'table', folder)}{broker}", soft_wrap=True)
+    console.print(f"report  {shell_command('report', folder, *wanted)}", soft_wrap=True)
 
 
 def _columns(rows: Sequence[dict[str, Any]], deciding: Sequence[str] = ()) -> list[str]:

@@ -11,7 +11,7 @@ from fluffle.commands import options
 from fluffle.commands.summary import print_json
 
 
-@options.secure
+@options.credential_options
 def verify(
     folder: Path,
     replay: Annotated[bool, typer.Option("--replay")] = False,
@@ -53,12 +53,12 @@ def _check(folder: Path, replay: bool, said: list[str]) -> list[str]:
     """Returns a line for each problem. Adds a line to ``said`` for each check without problems."""
     from fluffle.aggregator import verify as checks
     from fluffle.aggregator.ledger.facts.lost_states import lost_states
-    from fluffle.aggregator.ledger.view import facts, opened
+    from fluffle.aggregator.ledger.view import open_ledger, read_run_facts
 
-    with opened(folder) as ledger:
+    with open_ledger(folder) as ledger:
         if problems := checks.verify(ledger):
             return problems
-        now = facts(ledger)
+        now = read_run_facts(ledger)
         said.append(
             f"ok: {now.run_id} ({now.status}): {max(0, now.version)} versions from {now.counted} "
             f"updates, {sum(now.rejected.values())} rejected, {now.duplicates} duplicates; "
@@ -75,13 +75,13 @@ def _check(folder: Path, replay: bool, said: list[str]) -> list[str]:
 
 
 def _check_broker(folder: Path, url: str, federation: str, said: list[str]) -> list[str]:
-    from fluffle.aggregator.ledger.view import opened
+    from fluffle.aggregator.ledger.view import open_ledger
     from fluffle.aggregator.verify import broker_state
     from fluffle.broker.admin.federation_state import inspect_federation
 
     view = inspect_federation(url, federation)
-    with opened(folder) as ledger:
-        problems = list(broker_state.wrong_at_broker(ledger, view))
+    with open_ledger(folder) as ledger:
+        problems = list(broker_state.broker_mismatches(ledger, view))
         end = broker_state.unpublished_end(ledger, view)
         if end is not None:  # the run may have ended between the two reads
             view = inspect_federation(url, federation)
@@ -89,5 +89,5 @@ def _check_broker(folder: Path, url: str, federation: str, said: list[str]) -> l
         problems += [] if end is None else [end]
         if not problems:
             said.append(f"ok: no problem is visible at {view.where}:")
-        said += [f"  {line}" for line in broker_state.seen_at_broker(ledger, view)]
+        said += [f"  {line}" for line in broker_state.broker_facts(ledger, view)]
     return problems

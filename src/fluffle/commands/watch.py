@@ -8,11 +8,11 @@ from typing import Annotated
 
 import typer
 
-from fluffle.base.errors import UserError, needs
+from fluffle.base.errors import UserError, requires_extra
 from fluffle.commands import options
 
 
-@options.secure
+@options.credential_options
 def watch(
     folders: Annotated[list[Path] | None, typer.Argument()] = None,
     url: Annotated[str, typer.Option("--broker", envvar="FLUFFLE_BROKER")] = "",
@@ -42,16 +42,16 @@ def watch(
             raise UserError(
                 f"There is no folder {folder}. Pass a run folder, or a folder that contains runs."
             )
-    with needs("watch", "The page needs {}"):
+    with requires_extra("watch", "The page needs {}"):
         from fluffle.monitor.live.server import LiveServer
-    from fluffle.monitor.live.run_discovery import Runs
+    from fluffle.monitor.live.run_discovery import RunDiscovery
 
     federations = []
     if url:
-        from fluffle.monitor.live.broker_reader import Onlooker
+        from fluffle.monitor.live.broker_reader import BrokerReader
 
-        federations = [Onlooker(url, name) for name in options.federations_of(federation)]
-    server = LiveServer(Runs(folders, federations), port, address)
+        federations = [BrokerReader(url, name) for name in options.federations_of(federation)]
+    server = LiveServer(RunDiscovery(folders, federations), port, address)
     for one in federations:
         one.start()
     typer.echo(f"Watching at {server.url}  (Ctrl-C stops the page)")

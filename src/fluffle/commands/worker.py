@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 _log = logging.getLogger(__name__)
 
 
-@options.secure
+@options.credential_options
 def worker(
     context: typer.Context,
     url: options.BrokerUrl,
@@ -129,18 +129,24 @@ def worker(
             connect_timeout=connect_timeout,
             parent=parent,
         )
-        _reside(site, helper_key, signing_key, journal)
+        _run_as_site(site, helper_key, signing_key, journal)
         return
     from fluffle.broker.trace_settings import traced
     from fluffle.broker.tracing import OFF
-    from fluffle.commands.service import connect, default_name, may_leave_early, metrics_at, serve
+    from fluffle.commands.service import (
+        connect,
+        default_name,
+        exit_on_sigterm,
+        metrics_endpoint,
+        serve,
+    )
     from fluffle.monitor.prometheus import WorkerMetrics
     from fluffle.schemas.tables.training import ENGINES_WITH_LANES
     from fluffle.worker.engines.runtime import configure, import_keras_ahead
-    from fluffle.worker.services.answer_journal import Journal
+    from fluffle.worker.services.answer_journal import AnswerJournal
     from fluffle.worker.services.shutdown import Shutdown
     from fluffle.worker.services.slot import SlotContext
-    from fluffle.worker.services.turn_limiter import Turnstile
+    from fluffle.worker.services.turn_limiter import TurnLimiter
     from fluffle.worker.services.worker import Fleet, WorkerService
 
     engine = ENGINES_WITH_LANES[0] if lanes else None
@@ -151,21 +157,21 @@ def worker(
     timeout = 30.0 if connect_timeout is None else connect_timeout
     brokers = {one: connect(url, one, name, timeout) for one in options.federations_of(federation)}
     with ExitStack() as stack:
-        served = metrics_at(metrics_address, metrics_port, "worker", federation)
+        served = metrics_endpoint(metrics_address, metrics_port, "worker", federation)
         registry, ready = stack.enter_context(served)
         # Workers of fluffle run write no traces, because its aggregator writes none either.
         tracing = OFF if parent else stack.enter_context(traced("worker", name))
-        may_leave_early()
-        kept = Journal(journal)
+        exit_on_sigterm()
+        kept = AnswerJournal(journal)
         configure(slots, engine)
         import_keras_ahead(task)
         if on_host:
-            from fluffle.hosts.preflight import checked
+            from fluffle.hosts.preflight import preflight_checks
 
-            stack.enter_context(checked())
+            stack.enter_context(preflight_checks())
         metrics = WorkerMetrics(registry, slots)
         states = ClientStates(state or state_folder(), memory_bytes=0)
-        turnstile = Turnstile(slots)
+        turn_limiter = TurnLimiter(slots)
         services = {}
         ports = []
         for one, broker in brokers.items():
@@ -180,7 +186,7 @@ def worker(
                 states=states,
                 on_turn=metrics.on_turn,
                 simulate_devices=simulate_devices,
-                turnstile=turnstile,
+                turn_limiter=turn_limiter,
                 tracing=tracing,
             )
             services[one] = WorkerService(shared, slots, stay=stay, on_model=metrics.on_model)
@@ -189,15 +195,15 @@ def worker(
         serve(only if len(services) == 1 else Fleet(services), stack.close, parent)
 
 
-def _reside(
+def _run_as_site(
     site: SiteOptions, helper_key: str, signing_key: Path | None, journal: Path | None
 ) -> None:
     """Take part as a site without a policy file."""
-    from fluffle.broker.trace_settings import wanted
-    from fluffle.commands.site_join import reside
+    from fluffle.broker.trace_settings import is_tracing_enabled
+    from fluffle.commands.site_join import run_site
     from fluffle.site.gate.gate import Gate
     from fluffle.site.policy.rules import Helper, OpenPolicy
-    from fluffle.worker.services.answer_journal import Journal
+    from fluffle.worker.services.answer_journal import AnswerJournal
 
     site.check()
     if helper_key and not re.fullmatch("[0-9a-f]{64}", helper_key):
@@ -206,10 +212,10 @@ def _reside(
         )
     policy = OpenPolicy(helper=Helper(key=helper_key) if helper_key else None)
     key = None if signing_key is None else _signing_key(signing_key)
-    if wanted(os.environ):
+    if is_tracing_enabled(os.environ):
         _log.info("This site writes no traces. Traces show turns, and sites do not get turns.")
-    kept = Journal(journal)
-    reside(site, lambda port: Gate(kept.around(port), policy, signing_key=key))
+    kept = AnswerJournal(journal)
+    run_site(site, lambda port: Gate(kept.around(port), policy, signing_key=key))
 
 
 def _signing_key(file: Path) -> bytes:

@@ -15,7 +15,7 @@ from itertools import islice, zip_longest
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from fluffle.base.errors import nearest
+from fluffle.base.errors import closest_name
 from fluffle.base.sizes import MIB
 from fluffle.schemas import Experiment, UserError
 from fluffle.schemas.tables.device_tables import (
@@ -23,11 +23,15 @@ from fluffle.schemas.tables.device_tables import (
     MAX_NUMBERS,
     TRACE_COLUMNS,
     Row,
+    format_rows,
     is_device,
     is_span,
-    text_of,
 )
-from fluffle.worker.files.table_formats.cell_parsing import Unclear, evidence, plain
+from fluffle.worker.files.table_formats.cell_parsing import (
+    AmbiguousCell,
+    decimal_marks,
+    parse_numbers,
+)
 from fluffle.worker.files.table_formats.sheet import TOTAL
 
 _MAX_BYTES = 32 * MIB
@@ -53,7 +57,7 @@ def read_device_files(devices: Any, folder: Path) -> None:
             devices[key] = read(f"devices.{key}", folder / path)
 
 
-def check_travels(experiment: Experiment) -> None:
+def check_table_sizes(experiment: Experiment) -> None:
     """Raises: UserError if the tables of devices are too long for a message to a worker."""
     devices = experiment.devices
     size = len((devices and devices.trace) or "") + len((devices and devices.hardware) or "")
@@ -94,7 +98,7 @@ def _has_names(header: str, cells: Iterable[str]) -> bool:
     if header in _OF_NAMES:
         return True
     has_words = any(cell.strip()[:1].isalpha() and cell.strip() != "inf" for cell in cells)
-    return has_words and nearest(header, HARDWARE_COLUMNS) is None
+    return has_words and closest_name(header, HARDWARE_COLUMNS) is None
 
 
 def _text(
@@ -116,7 +120,7 @@ def _text(
             raise UserError(f"{key}: {path} has more than {MAX_NUMBERS:,} numbers")
     if not table:
         raise UserError(f"{key}: {path} has no rows")
-    return text_of(table)
+    return format_rows(table)
 
 
 class _Table(NamedTuple):
@@ -174,8 +178,8 @@ def _numbers(
                 continue
         distinct = [*dict.fromkeys(cells)]
         try:
-            read = plain(distinct, None, lambda: evidence(all_cells) or {"."})
-        except Unclear as error:
+            read = parse_numbers(distinct, None, lambda: decimal_marks(all_cells) or {"."})
+        except AmbiguousCell as error:
             line = [*table.rows][cells.index(error.cell)]
             raise UserError(
                 f"{key}: in line {line} of {path}, the column {name} has no number"

@@ -14,7 +14,7 @@ _FLOWER_APP = "task.parameters.app"
 
 def settings_of(experiment: Experiment) -> dict[str, Any]:
     """Returns all keys that have an effect, by TABLE.KEY. All ``[[update]]`` steps are one key."""
-    found = flat(experiment.model_dump(mode="json", exclude_none=True))
+    found = flatten_table(experiment.model_dump(mode="json", exclude_none=True))
     return {name: value for name, value in found if value != []}
 
 
@@ -33,7 +33,7 @@ def not_defaults(experiment: Experiment) -> dict[str, Any]:
     return {k: v for k, v in found.items() if k in named or defaults.get(k) != v}
 
 
-def comparable(experiment: Experiment) -> Experiment:
+def without_site_scales(experiment: Experiment) -> Experiment:
     """Returns the experiment without the scales that sites give each fold, which are no setting."""
     task = experiment.task
     if not (task.columns and experiment.residents and (task.folds or task.validators)):
@@ -65,24 +65,24 @@ def _follows_from_strategy(apps: Sequence[Any], experiments: Sequence[Experiment
     return [task for task, _ in kinds] == ["flower"] and len(pairs) == len(set(strategies))
 
 
-def shown(value: Any) -> str:
+def format_value(value: Any) -> str:
     """Returns a value for a table: text without quotes, and long values shortened."""
     if value is None:
         return "–"
     if isinstance(value, str):
-        return shortened(value, 40)
+        return truncate(value, 40)
     return value_text(value)
 
 
-def shortened(text: str, most: int) -> str:
+def truncate(text: str, most: int) -> str:
     """Returns the text with at most this many characters. A text that was cut ends with "…"."""
     return text if len(text) <= most else f"{text[: most - 1]}…"
 
 
-def flat(table: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, Any]]:
+def flatten_table(table: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, Any]]:
     """Yields the values of nested tables. Their names contain dots: TABLE.KEY."""
     for key, value in table.items():
         if isinstance(value, Mapping):
-            yield from flat(value, f"{prefix}{key}.")
+            yield from flatten_table(value, f"{prefix}{key}.")
         else:
             yield f"{prefix}{key}", value

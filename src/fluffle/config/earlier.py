@@ -17,13 +17,13 @@ def began_without_defaults(out: str | Path | None) -> bool:
 def defaults_as_begun(out: str | Path | None) -> dict[str, float]:
     """Up to 0.5.0, an adapter from a user's function got the learning rate of a whole model."""
     from fluffle.aggregator.ledger.provenance import stages_of
-    from fluffle.aggregator.ledger.view import opened
+    from fluffle.aggregator.ledger.view import open_ledger
     from fluffle.worker.language.defaults import RATE_OF_ALL_WEIGHTS
 
     rates = set()
     for folder in _runs_in(out):
         if any(stage.data.split_rules == 1 for stage in stages_of(folder, {})):  # up to 0.5.0
-            with opened(folder) as ledger:
+            with open_ledger(folder) as ledger:
                 rates.add(ledger.experiment.training.learning_rate)
     return {"training.learning_rate": RATE_OF_ALL_WEIGHTS} if rates == {RATE_OF_ALL_WEIGHTS} else {}
 

@@ -19,13 +19,13 @@ from pydantic import ValidationError
 from pydantic_core import ErrorDetails
 
 from fluffle.base.durations import seconds_of
-from fluffle.base.errors import nearest, printable
+from fluffle.base.errors import closest_name, printable
 from fluffle.base.toml_file import read_toml
 from fluffle.base.toml_text import from_toml
 from fluffle.config.device_files import read_device_files
 from fluffle.config.spelling import same_name, spell_names
 from fluffle.schemas import Experiment, UserError
-from fluffle.schemas.tables.aggregation import keys_of, strategies
+from fluffle.schemas.tables.aggregation import strategies, strategy_table
 from fluffle.schemas.tables.columns import DeclaredColumn
 
 _PREFIX = "FLUFFLE_"
@@ -71,11 +71,11 @@ def load_experiment(
     path: Path | None, settings: Iterable[str] = (), environment: Mapping[str, str] | None = None
 ) -> Experiment:
     """Read an experiment; without a file, the default one."""
-    document = changed(read_document(path) if path else {}, settings, environment)
+    document = apply_settings(read_document(path) if path else {}, settings, environment)
     return experiment_of(document, path.parent if path else Path(), str(path or "settings"))
 
 
-def changed(
+def apply_settings(
     document: dict[str, Any], settings: Iterable[str], environment: Mapping[str, str] | None = None
 ) -> dict[str, Any]:
     """Returns these tables with the user's settings, as for ``--set``."""
@@ -158,7 +158,7 @@ def full_name(key: str, strategy: str = "fedbuff") -> str:
         )
     known = {k: f"{table}.{k}" for table in Experiment.model_fields
              for k in _known_in(table, strategy)}  # fmt: skip
-    close = _meant(key, known)
+    close = _closest_key(key, known)
     meant = f"; did you mean {known[close]}?" if close else ""
     if "parameters" in _known_in("aggregation", strategy):  # the user's own strategy
         way = f"A parameter of your strategy is aggregation.parameters.{key}"
@@ -174,7 +174,7 @@ def counterpart(word: str) -> str | None:
 
 def _check_optimizer(name: str) -> None:
     """Find a misspelt optimizer before the run. An engine would report it only at the client."""
-    if name.lower() not in _OPTIMIZERS and (meant := nearest(name, _OPTIMIZERS)):
+    if name.lower() not in _OPTIMIZERS and (meant := closest_name(name, _OPTIMIZERS)):
         raise UserError(f"training.optimizer = {name!r} is not an optimizer; did you mean {meant}?")
 
 
@@ -246,7 +246,7 @@ def _explain(error: ErrorDetails, document: Mapping[str, Any]) -> str:
     said = f"{where} = {_shown(error['input'])}: {error['msg']}"
     if error["type"] == "literal_error":
         values = re.findall(r"'([^']*)'", error["ctx"]["expected"])
-        if close := nearest(str(error["input"]), values):
+        if close := closest_name(str(error["input"]), values):
             said += f"; did you mean {close}?"
     return said
 
@@ -274,17 +274,17 @@ def _shown(value: object) -> str:
         return "a value that is too long to show"
 
 
-def _meant(key: str, known: Iterable[str]) -> str | None:
+def _closest_key(key: str, known: Iterable[str]) -> str | None:
     """Returns the known key that the user probably meant; None if there is none."""
     known = [*known]
     elsewhere = _ELSEWHERE.get(key.lower().replace("-", "_"))
-    return elsewhere if elsewhere in known else nearest(key, known)
+    return elsewhere if elsewhere in known else closest_name(key, known)
 
 
 def _example(key: str) -> str:
     """Returns a known key with its table as an example, if possible one similar to ``key``."""
     known = {k: f"{name}.{k}" for name in Experiment.model_fields for k in _known_in(name)}
-    return known.get(_meant(key, known) or "", "aggregation.quorum")
+    return known.get(_closest_key(key, known) or "", "aggregation.quorum")
 
 
 def strategy_in(document: Mapping[str, Any]) -> str:
@@ -296,9 +296,9 @@ def strategy_in(document: Mapping[str, Any]) -> str:
 def _known_in(table: str, strategy: str | None = None) -> list[str]:
     if table == "aggregation" and strategy is not None:
         try:
-            return list(keys_of(strategy).model_fields)
+            return list(strategy_table(strategy).model_fields)
         except ValueError:  # validation reports the error
-            return list(keys_of("fedbuff").model_fields)
+            return list(strategy_table("fedbuff").model_fields)
     kind = Experiment.table_types().get(table)
     return list(kind.model_fields) if kind else []
 
@@ -307,6 +307,6 @@ def _suggestion(path: list[str], strategy: str) -> str:
     known = list(Experiment.model_fields) if len(path) == 1 else _known_in(path[0], strategy)
     if path[:2] == ["task", "columns"]:
         known = list(DeclaredColumn.model_fields)
-    if close := _meant(path[-1], known):
+    if close := _closest_key(path[-1], known):
         return f"; did you mean {'.'.join([*path[:-1], close])}?"
     return f"; the known keys are {', '.join(known)}"

@@ -20,8 +20,8 @@ from pydantic import BaseModel
 from pydantic.fields import FieldInfo
 
 import fluffle.schemas.tables.update_steps
-from fluffle.base.errors import UserError, nearest, printable
-from fluffle.base.syntax import parsing
+from fluffle.base.errors import UserError, closest_name, printable
+from fluffle.base.syntax import safe_parsing
 from fluffle.base.toml_text import value_text
 from fluffle.schemas.experiment import Experiment
 from fluffle.schemas.tables.aggregation import (
@@ -126,7 +126,7 @@ def _keys_of(table: str, model: type[BaseModel]) -> list[Key]:
 @cache
 def _comments(model: type[BaseModel]) -> dict[str, str]:
     """Returns the ``#:`` comment above each field, as one line."""
-    with parsing():
+    with safe_parsing():
         lines = inspect.getsource(model).splitlines()
         (made,) = ast.parse("\n".join(lines)).body
     assert isinstance(made, ast.ClassDef)
@@ -244,7 +244,7 @@ def find(name: str) -> list[Section]:
             found.append(replace(section, keys=keys))
         names |= words | {key.name for key in section.keys}
     if not found:
-        near = nearest(name, sorted(names))
+        near = closest_name(name, sorted(names))
         raise UserError(
             f"There is no key, table or strategy {printable(name, 80)!r}."
             + (f" Did you mean {near}?" if near else " `fluffle keys` lists all keys.")

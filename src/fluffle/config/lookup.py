@@ -12,17 +12,17 @@ from importlib.resources import files
 from pathlib import Path
 from typing import Any
 
-from fluffle.base.errors import nearest
+from fluffle.base.errors import closest_name
 from fluffle.base.toml_file import read_toml
-from fluffle.config.experiment_file import changed, experiment_of, read_document
+from fluffle.config.experiment_file import apply_settings, experiment_of, read_document
 from fluffle.config.task_defaults import Folders, add_task_defaults
-from fluffle.plugins.user_code import is_custom, with_folder
+from fluffle.plugins.user_code import is_custom, split_folder
 from fluffle.schemas import Experiment, UserError
 
 _log = logging.getLogger(__name__)
 
 
-def shipped() -> dict[str, Path]:
+def built_in_experiments() -> dict[str, Path]:
     """Returns the experiments with a built-in task, by name. They run on every machine."""
     found = {}
     for path in sorted(Path(str(files("fluffle"))).glob("experiments/*.toml")):
@@ -53,9 +53,9 @@ def changed_source(
 ) -> tuple[dict[str, Any], Path]:
     """Like ``read_source``, but the tables have the user's settings."""
     document, code = read_source(given)
-    if with_folder(given):  # a task on the command line counts more than an environment variable
+    if split_folder(given):  # a task on the command line counts more than an environment variable
         settings = [f"task.name={given.name}", *settings]
-    return changed(document, settings, environment), code
+    return apply_settings(document, settings, environment), code
 
 
 def read_source(given: Path, here: Path = Path()) -> tuple[dict[str, Any], Path]:
@@ -64,7 +64,7 @@ def read_source(given: Path, here: Path = Path()) -> tuple[dict[str, Any], Path]
 
     here: the folder of the Python files if the experiment is built in.
     """
-    if of_task := with_folder(given):
+    if of_task := split_folder(given):
         return {"task": {"name": of_task[0]}}, of_task[1]
     path = experiment_file(given)
     return read_document(path), path.parent if path == given else here
@@ -84,14 +84,14 @@ def experiment_file(given: Path) -> Path:
     as_in_pages = given.suffix == ".toml" and given.parent in (Path(), Path("experiments"))
     if given.exists() or not (as_in_pages or given.parts == (given.stem,)):
         return given
-    known = shipped()
+    known = built_in_experiments()
     if as_in_pages:
         if given.stem in known:
             _log.info("There is no %s here. Using the built-in experiment of this name.", given)
         return known.get(given.stem, given)
     if given.name in known:
         return known[given.name]
-    close = nearest(given.name, known)
+    close = closest_name(given.name, known)
     meant = f"; did you mean {close}?" if close else ";"
     raise UserError(
         f"There is no file {given} and no built-in experiment of this name{meant} Built-in "
@@ -102,4 +102,4 @@ def experiment_file(given: Path) -> Path:
 def completions(incomplete: str) -> list[str]:
     """Completes a file's name in the shell: built-in experiments, and experiment files here."""
     here = (path.name for path in sorted(Path().glob("*.toml")))
-    return [word for word in (*shipped(), *here) if word.startswith(incomplete)]
+    return [word for word in (*built_in_experiments(), *here) if word.startswith(incomplete)]

@@ -19,7 +19,7 @@ from fluffle.base.logs import as_python_warnings
 from fluffle.config.experiment_file import experiment_of, full_name, strategy_in, table_with
 from fluffle.config.lookup import read_source
 from fluffle.config.task_defaults import Folders, add_task_defaults
-from fluffle.plugins.user_code import HERE, give, with_folder
+from fluffle.plugins.user_code import HERE, register_local_class, split_folder
 from fluffle.schemas import Experiment, UserError
 
 Source = str | Path | Mapping[str, Any] | Experiment
@@ -99,7 +99,7 @@ def resolve(
     given = {key.replace("__", "."): plain_value(value) for key, value in (overrides or {}).items()}
     # Set the strategy first, because it decides which other keys exist.
     for key in sorted(given, key=lambda key: key not in ("strategy", "aggregation.strategy")):
-        _lay(document, key, given[key])
+        _apply_override(document, key, given[key])
     if code is None and (isinstance(source, Mapping) or {"task", "task.name"} & {*given}):
         code = _from_its_folder(document)
     code = code or folder
@@ -113,14 +113,14 @@ def _from_its_folder(document: dict[str, Any]) -> Path | None:
     """Shorten the task's name ``tasks/mine.py:Mine`` to ``mine.py:Mine``; returns ``tasks``."""
     task = document.get("task")
     name = task.get("name") if isinstance(task, dict) else None
-    of_task = with_folder(name) if isinstance(name, str) and "/" in name else None
+    of_task = split_folder(name) if isinstance(name, str) and "/" in name else None
     if of_task is None:
         return None
     document["task"]["name"], folder = of_task
     return folder
 
 
-def _lay(document: dict[str, Any], key: str, value: Any) -> None:
+def _apply_override(document: dict[str, Any], key: str, value: Any) -> None:
     if key in Experiment.model_fields:
         if value is None or isinstance(value, Mapping | list):
             document.setdefault(key, {})
@@ -153,7 +153,7 @@ def plain_value(value: Any) -> Any:
     classes to names that this process can load.
     """
     if isinstance(value, type):
-        return give(value)
+        return register_local_class(value)
     if isinstance(value, Mapping):
         return {str(key): plain_value(one) for key, one in value.items()}
     if isinstance(value, list | tuple):

@@ -34,11 +34,11 @@ def add_task_defaults(
     name = str(task.get("name")) if isinstance(task, dict) else ""
     made: object = None
     if name.startswith(f"{user_code.HERE}:"):
-        made = user_code.registered(name, "task")
+        made = user_code.find_local_class(name, "task")
     elif folders and _names_language_task(name, code) and not began_without_defaults(folders.out):
         with suppress(UserError):  # the run's checks report it, with its place
             made = _settings_in_file(name, code, folders.data)
-    _deal_by_owner(document, made)
+    _partition_by_owner(document, made)
     _add_defaults(document, given, made, folders.out if folders else None)
 
 
@@ -69,7 +69,7 @@ def _settings_in_file(name: str, code: Path, data: str | Path | None) -> object:
     return settings_at(task, place.resolve()) if issubclass(task, LanguageTask) else None
 
 
-def _deal_by_owner(document: dict[str, Any], made: object) -> None:
+def _partition_by_owner(document: dict[str, Any], made: object) -> None:
     """If the examples of the task have owners, make each owner a client of the run, unless
     the document sets the number of clients or another partition.
     """

@@ -6,9 +6,9 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from fluffle.doctor import machine
-from fluffle.doctor.common_questions import TROUBLES
 from fluffle.doctor.finding import Finding
 from fluffle.doctor.rabbitmq import find_broker, find_server, find_settings
+from fluffle.doctor.troubleshooting import TROUBLES
 
 __all__ = ["Finding", "examine", "troubles"]
 

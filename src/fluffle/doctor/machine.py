@@ -16,7 +16,7 @@ from importlib import metadata
 from pathlib import Path
 from typing import NamedTuple
 
-from fluffle.base.command_lines import to_install
+from fluffle.base.command_lines import install_command
 from fluffle.base.cores import cores
 from fluffle.base.durable_files import sync
 from fluffle.base.memory import memory
@@ -57,7 +57,7 @@ def find_backend() -> Finding:
         return Finding("backend", "ok", found, facts={**facts, "backend": "torch", "torch": torch})
     if missing:
         found = f"{' and '.join(missing)} not installed: aggregators can run here, workers cannot"
-        get = f"{to_install('cpu')}, with an NVIDIA GPU 'fluffle[gpu]'; or `make run`"
+        get = f"{install_command('cpu')}, with an NVIDIA GPU 'fluffle[gpu]'; or `make run`"
         return Finding("backend", "lack", found, get, facts)
     facts["tensorflow"] = _version("tensorflow", "tensorflow-cpu", "tensorflow-intel")
     found = f"TensorFlow {facts['tensorflow']}, Keras {facts['keras']}"
@@ -84,7 +84,7 @@ _ENGINES = {
     "TensorFlow": _Engine(
         "tensorflow",
         "import tensorflow as t; print(len(t.config.list_physical_devices('GPU')))",
-        to_install("gpu"),
+        install_command("gpu"),
     ),
     "JAX": _Engine(
         "jax",

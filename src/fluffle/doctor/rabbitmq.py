@@ -135,13 +135,17 @@ def find_settings(url: str, federation: str, api: str) -> Finding:
         facts = {"seen": False, "dangers": []}
         return Finding("settings", "note", "not checked, because no URL was given", facts=facts)
     from fluffle.broker.admin.management_api import Management
-    from fluffle.broker.admin.unsafe_settings import api_of, dangers
-    from fluffle.broker.rabbitmq.amqp.broker_url import alternatives, authority_of, parameters_of
+    from fluffle.broker.admin.unsafe_settings import api_of, find_unsafe_settings
+    from fluffle.broker.rabbitmq.amqp.broker_url import (
+        authority_of,
+        parameters_of,
+        split_cluster_url,
+    )
 
     try:
-        vhost = parameters_of(alternatives(url)[0]).virtual_host
+        vhost = parameters_of(split_cluster_url(url)[0]).virtual_host
         management = Management(api or api_of(url), ca=authority_of(url))
-        found = dangers(management, federation, vhost)
+        found = find_unsafe_settings(management, federation, vhost)
     except UserError as error:
         facts = {"seen": False, "error": str(error), "dangers": []}
         how = (

@@ -11,9 +11,9 @@ from functools import partial
 from multiprocessing.connection import Connection
 from typing import NamedTuple
 
-from fluffle.base.signals import end_with
-from fluffle.executors.pickling import answer, receive
-from fluffle.executors.shared_memory import Place, SharedMemory
+from fluffle.base.signals import stop_with_parent
+from fluffle.executors.pickling import call_and_pack, receive
+from fluffle.executors.shared_memory import MemoryRegion, SharedMemory
 
 
 class Ticket(NamedTuple):
@@ -22,8 +22,8 @@ class Ticket(NamedTuple):
     Both messages are so small that sending them never blocks.
     """
 
-    call: Place
-    commons: dict[str, Place]
+    call: MemoryRegion
+    commons: dict[str, MemoryRegion]
     #: Whether the call stays at its place, so that the process need not copy its arrays.
     stays: bool
     #: How many earlier answers the parent has not read yet.
@@ -36,17 +36,17 @@ def main() -> None:
     for descriptor in descriptors:
         os.set_inheritable(descriptor, False)
     # The process has its own group, so this also ends the processes that a user's code started.
-    end_with(parent, lambda: os.killpg(0, signal.SIGKILL))
+    stop_with_parent(parent, lambda: os.killpg(0, signal.SIGKILL))
     connection = Connection(descriptors[0])
     calls = SharedMemory(descriptors[1])
     answers = SharedMemory(descriptors[2])
-    given: deque[Place] = deque()
+    given: deque[MemoryRegion] = deque()
     with suppress(EOFError, ConnectionError):
         while True:
             ticket: Ticket = connection.recv()
             while len(given) > ticket.unread:
                 answers.free(given.popleft())
-            given.append(answers.put(answer(partial(_call, ticket, calls))))
+            given.append(answers.put(call_and_pack(partial(_call, ticket, calls))))
             if sys.stdout is not None:
                 sys.stdout.flush()
             connection.send(given[-1])

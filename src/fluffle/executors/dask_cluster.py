@@ -21,12 +21,12 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
-from fluffle.base.errors import UserError, describe, needs
+from fluffle.base.errors import UserError, describe, requires_extra
 from fluffle.base.sizes import human_bytes
 from fluffle.executors.dask_worker import RELEASE, work
 from fluffle.executors.errors import Broken, Lost
-from fluffle.executors.interface import RemoteExecutor, settle
-from fluffle.executors.pickling import Commons, Parcel, unpack
+from fluffle.executors.interface import RemoteExecutor, resolve_future
+from fluffle.executors.pickling import CallPickler, Parcel, unpack
 
 _log = logging.getLogger(__name__)
 
@@ -57,7 +57,7 @@ class Cluster(RemoteExecutor):
 
     def __init__(self, cluster: Any, set_up: Sequence[Parcel], common: tuple[type, ...]) -> None:
         """The arguments are those of ``make_executor``."""
-        with needs("cluster", "A cluster needs {}"):
+        with requires_extra("cluster", "A cluster needs {}"):
             import dask
             import distributed  # noqa: F401
         self._at_end = ExitStack()
@@ -69,7 +69,7 @@ class Cluster(RemoteExecutor):
         # ``allow_other_workers``, unless they depend on a task. So the name is a task.
         self._name = self._store([secrets.token_bytes(8)])
         self._set_up = [self._store(parcel) for parcel in set_up]
-        self._commons = Commons(common, self._store, lambda task: None)
+        self._commons = CallPickler(common, self._store, lambda task: None)
         self._packing = threading.Lock()
         self._open: set[futures.Future[Any]] = set()
         self._workers: list[str] = []
@@ -84,7 +84,7 @@ class Cluster(RemoteExecutor):
         self._loads: Counter[str | None] = Counter()
         self._closed = threading.Event()
         self._is_patient = True
-        self._look()
+        self._poll_workers()
         self._watcher = threading.Thread(target=self._watch, name="cluster", daemon=True)
         self._watcher.start()
 
@@ -128,7 +128,7 @@ class Cluster(RemoteExecutor):
 
     def _fail(self, why: str, kind: type[Broken] = Broken) -> None:
         for future in self._open.copy():
-            settle(future, None, kind(why))
+            resolve_future(future, None, kind(why))
 
     # ---- in Dask's event loop
 
@@ -140,14 +140,14 @@ class Cluster(RemoteExecutor):
         while not future.done():
             recalls = self._recalls
             try:
-                settle(future, *await self._attempt(call, commons))
+                resolve_future(future, *await self._attempt(call, commons))
             except Exception as failure:
                 is_recalled = (
                     isinstance(failure, futures.CancelledError) and recalls < self._recalls
                 )
                 if not is_recalled:
                     is_lost = self._client.status != "running"
-                    settle(future, None, Lost(_LOST) if is_lost else _broken(failure))
+                    resolve_future(future, None, Lost(_LOST) if is_lost else _broken(failure))
 
     async def _attempt(self, call: bytes, commons: dict[str, _Stored]) -> Any:
         """Returns the call's result and its error. Raises: the errors of Dask."""
@@ -196,13 +196,13 @@ class Cluster(RemoteExecutor):
     def _watch(self) -> None:
         while not self._closed.wait(_LOOK_S):
             with suppress(Exception):  # the client notices a lost scheduler by itself
-                self._look()
+                self._poll_workers()
             if self._client.status == "closed":
                 self._fail(_LOST, Lost)
             elif not (self.slots or self._is_patient):
                 self._fail(f"Stopped while no worker of the cluster could work. {_RESUME}")
 
-    def _look(self) -> None:
+    def _poll_workers(self) -> None:
         # In some releases of Dask, ``scheduler_info`` lists only five workers.
         workers = self._client.sync(self._client.scheduler.identity)["workers"]
         paused = [address for address, worker in workers.items() if worker["status"] == "paused"]

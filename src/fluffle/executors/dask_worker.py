@@ -10,7 +10,7 @@ from importlib.metadata import version
 
 from fluffle.base.errors import describe
 from fluffle.executors.errors import Broken
-from fluffle.executors.pickling import answer, receive, unpack
+from fluffle.executors.pickling import call_and_pack, receive, unpack
 
 #: What all machines must have in common, because pickles depend on it.
 RELEASE = f"Fluffle {version('fluffle')} on Python {sys.version_info[0]}.{sys.version_info[1]}"
@@ -49,7 +49,7 @@ def _answer(
 ) -> bytes | None:
     if _serves != name and set_up is None:
         return None
-    return b"".join(answer(partial(_call, address, name, set_up or (), commons, call)))
+    return b"".join(call_and_pack(partial(_call, address, name, set_up or (), commons, call)))
 
 
 def _call(

@@ -28,7 +28,7 @@ class RemoteTraceback(Exception):
     """The cause of an error from another process. Its text is the traceback in that process."""
 
 
-def reduced(error: BaseException) -> tuple[Any, ...]:
+def reduce_error(error: BaseException) -> tuple[Any, ...]:
     """Returns how to pickle any error, so that its name, its text and its traceback arrive."""
     text = "(Fluffle could not read the error's text)"
     pickled = None
@@ -41,10 +41,10 @@ def reduced(error: BaseException) -> tuple[Any, ...]:
     origin = origin_of(error)
     cause = None if origin is error else origin
     described = (pickled, type(error).__name__, isinstance(error, UserError), text)
-    return _revived, (*described, lines, own_frames(error), cause)
+    return _rebuild_error, (*described, lines, own_frames(error), cause)
 
 
-def _revived(
+def _rebuild_error(
     pickled: bytes | None,
     name: str,
     is_users: bool,

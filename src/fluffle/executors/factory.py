@@ -6,8 +6,8 @@ from typing import Any
 
 from fluffle.executors.dask_cluster import Cluster
 from fluffle.executors.interface import RemoteExecutor, SetUp
-from fluffle.executors.pickling import Reducer, as_usual, pack
-from fluffle.executors.processes import Processes
+from fluffle.executors.pickling import Reducer, default_reducer, pack
+from fluffle.executors.processes import ProcessExecutor
 
 
 def make_executor(
@@ -15,7 +15,7 @@ def make_executor(
     cluster: Any = None,
     set_up: SetUp = (),
     common: tuple[type, ...] = (),
-    reducer: Reducer = as_usual,
+    reducer: Reducer = default_reducer,
     reserves: bool = False,
     calls_stop: bool = False,
 ) -> RemoteExecutor:
@@ -33,5 +33,5 @@ def make_executor(
     """
     parcels = [pack(step, reducer) for step in set_up]
     if cluster is None:
-        return Processes(processes, parcels, common, reserves, calls_stop)
+        return ProcessExecutor(processes, parcels, common, reserves, calls_stop)
     return Cluster(cluster, parcels, common)

@@ -30,7 +30,7 @@ class RemoteExecutor(Executor):
         """
 
 
-def settle(future: Future[Any], result: Any, error: BaseException | None) -> None:
+def resolve_future(future: Future[Any], result: Any, error: BaseException | None) -> None:
     """Give a future its result or its error, unless it has ended or was cancelled."""
     with suppress(InvalidStateError):
         if error is None:

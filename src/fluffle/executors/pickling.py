@@ -45,19 +45,19 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
 
     def reducer_override(self, value: Any) -> Any:
         if isinstance(value, BaseException):
-            return errors.reduced(value)
+            return errors.reduce_error(value)
         if isinstance(value, CodeType):  # cloudpickle would drop the file's name, which errors show
             return marshal.loads, (marshal.dumps(value),)
         reduced = self._reducer(value)
         return super().reducer_override(value) if reduced is NotImplemented else reduced
 
 
-def as_usual(value: object) -> Any:
+def default_reducer(value: object) -> Any:
     """The reducer that knows no special objects."""
     return NotImplemented
 
 
-def pack(value: object, reducer: Reducer = as_usual) -> Parcel:
+def pack(value: object, reducer: Reducer = default_reducer) -> Parcel:
     """Returns the parcel of a value. Classes and functions of a script or notebook are included."""
     file = io.BytesIO()
     buffers: list[pickle.PickleBuffer] = []
@@ -82,7 +82,7 @@ def unpack(parcel: memoryview, copy: bool = True) -> Any:
     return pickle.loads(pickled, buffers=arrays)
 
 
-class Commons(Generic[T]):
+class CallPickler(Generic[T]):
     """Packs calls, and stores each of their common values once, for as long as the value exists."""
 
     def __init__(
@@ -137,7 +137,7 @@ def _common(key: str) -> Any:
     return _received[key]
 
 
-def answer(work: Callable[[], object]) -> Parcel:
+def call_and_pack(work: Callable[[], object]) -> Parcel:
     """Returns the parcel of a pair: the result of ``work`` and None, or None and its error."""
     try:
         return pack((work(), None))

@@ -25,9 +25,9 @@ from typing import Any
 from fluffle.base.errors import describe
 from fluffle.executors.child import Ticket, outlive_sigterm
 from fluffle.executors.errors import Broken
-from fluffle.executors.interface import RemoteExecutor, settle
-from fluffle.executors.pickling import Commons, Parcel, pack
-from fluffle.executors.shared_memory import Place, SharedMemory
+from fluffle.executors.interface import RemoteExecutor, resolve_future
+from fluffle.executors.pickling import CallPickler, Parcel, pack
+from fluffle.executors.shared_memory import MemoryRegion, SharedMemory
 
 _log = logging.getLogger(__name__)
 
@@ -51,8 +51,8 @@ _REMEDY = (
 
 @dataclass(eq=False)
 class _Call:
-    place: Place
-    commons: dict[str, Place] = field(default_factory=dict)
+    place: MemoryRegion
+    commons: dict[str, MemoryRegion] = field(default_factory=dict)
     #: The function with its arguments. It keeps the common values at their places.
     #: None for a step of the set-up.
     function: object = None
@@ -68,7 +68,7 @@ class _Call:
 class _Child:
     """A process, and the calls that it has not answered yet."""
 
-    def __init__(self, calls: SharedMemory, set_up: Sequence[Place]) -> None:
+    def __init__(self, calls: SharedMemory, set_up: Sequence[MemoryRegion]) -> None:
         self.answers = SharedMemory()
         self.connection, theirs = Pipe()
         self.calls: deque[_Call] = deque()
@@ -109,7 +109,7 @@ class _Child:
         self.answers.close()
 
 
-class Processes(RemoteExecutor):
+class ProcessExecutor(RemoteExecutor):
     """Starts its processes at the first call. A thread, the *watcher*, takes their answers."""
 
     def __init__(
@@ -129,7 +129,7 @@ class Processes(RemoteExecutor):
         self._memory = SharedMemory()
         steps = set_up if calls_stop else [pack(outlive_sigterm), *set_up]
         self._set_up = [self._memory.put(parcel) for parcel in steps]
-        self._commons = Commons(common, self._memory.put, self._memory.free)
+        self._commons = CallPickler(common, self._memory.put, self._memory.free)
         self._watcher = threading.Thread(target=self._watch, name="processes", daemon=True)
         self._woken, self._waker = Pipe(duplex=False)
         #: Guards the memory, and all that follows.
@@ -157,7 +157,7 @@ class Processes(RemoteExecutor):
                 raise Broken(f"cannot send work to a worker process: {describe(error)}") from error
             if self._watcher.ident is None:
                 self._watcher.start()
-            self._deal()
+            self._dispatch_calls()
         return future
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
@@ -182,7 +182,7 @@ class Processes(RemoteExecutor):
         self._woken.close()
         self._memory.close()
 
-    def _deal(self) -> None:
+    def _dispatch_calls(self) -> None:
         """Give the waiting calls to the processes that have the fewest. The caller has the lock."""
         ready = [child for child in self._children if child.is_ready]
         while self._waiting and ready:
@@ -212,7 +212,7 @@ class Processes(RemoteExecutor):
         child = _Child(self._memory, self._set_up)
         with self._lock:
             self._children.append(child)
-            self._deal()
+            self._dispatch_calls()
 
     def _take_answers(self) -> None:
         connections = [child.connection for child in self._children]
@@ -221,13 +221,13 @@ class Processes(RemoteExecutor):
             if child.connection in readable:
                 self._take_answer(child)
             elif not readable and child.process.poll() is not None:
-                self._bury(child)
+                self._handle_child_exit(child)
 
     def _take_answer(self, child: _Child) -> None:
         try:
             place = child.connection.recv()
         except (EOFError, OSError):
-            self._bury(child)
+            self._handle_child_exit(child)
             return
         result, error = child.answers.copy_of(place)
         if child.calls[0].is_set_up and error is not None:
@@ -241,10 +241,10 @@ class Processes(RemoteExecutor):
                 self.ahead = min(self._max_ahead, int(_RESERVE_S / self._usual_s))
                 self._failed_starts = 0
             child.since = now
-            self._deal()
-        settle(call.future, result, error)
+            self._dispatch_calls()
+        resolve_future(call.future, result, error)
 
-    def _bury(self, child: _Child) -> None:
+    def _handle_child_exit(self, child: _Child) -> None:
         """Give the calls of a process that has ended to the others. Raises: Broken."""
         with self._lock:
             self._children.remove(child)
@@ -259,12 +259,12 @@ class Processes(RemoteExecutor):
             calls[0].deaths += 1
         if calls and calls[0].deaths >= _ATTEMPTS:
             said = f"{_ATTEMPTS} worker processes have ended during the same work ({how})"
-            settle(calls.pop(0).future, None, Broken(f"{said}. {_REMEDY}"))
+            resolve_future(calls.pop(0).future, None, Broken(f"{said}. {_REMEDY}"))
         else:
             _log.warning(f"A worker process has ended ({how}). Another one repeats its work.")
         with self._lock:
             self._waiting.extendleft(reversed(calls))
-            self._deal()
+            self._dispatch_calls()
 
     def _open_futures(self) -> list[futures.Future[Any]]:
         with self._lock:
@@ -275,7 +275,7 @@ class Processes(RemoteExecutor):
         with self._lock:
             self._refusal = self._refusal or error
         for future in self._open_futures():
-            settle(future, None, error)
+            resolve_future(future, None, error)
 
 
 def _how_it_ended(code: int) -> str:

@@ -23,7 +23,7 @@ _memfd_create = getattr(ctypes.CDLL(None), "memfd_create", None)
 _MFD_CLOEXEC = 1
 
 
-class Place(NamedTuple):
+class MemoryRegion(NamedTuple):
     """Where a parcel is, in bytes."""
 
     start: int
@@ -46,11 +46,11 @@ class SharedMemory:
         self._free: defaultdict[int, deque[int]] = defaultdict(deque)
         self._whole = memoryview(b"")
 
-    def put(self, parcel: Parcel) -> Place:
+    def put(self, parcel: Parcel) -> MemoryRegion:
         """Store a parcel until ``free`` is called. Raises: OSError."""
-        place = Place(self._end, sum(map(len, parcel)))
+        place = MemoryRegion(self._end, sum(map(len, parcel)))
         if free := self._free[place.capacity]:
-            place = Place(free.pop(), place.size)
+            place = MemoryRegion(free.pop(), place.size)
         else:
             self._end += place.capacity
         position = place.start
@@ -62,18 +62,18 @@ class SharedMemory:
                 rest = rest[written:]
         return place
 
-    def free(self, place: Place) -> None:
+    def free(self, place: MemoryRegion) -> None:
         """Let a later parcel use this place. Any thread may call this method at any time."""
         self._free[place.capacity].append(place.start)
 
-    def copy_of(self, place: Place) -> Any:
+    def copy_of(self, place: MemoryRegion) -> Any:
         """Returns the value at this place. It stays valid when the place is used again."""
         end = place.start + place.size
         if len(self._whole) < end:
             self._whole = memoryview(mmap.mmap(self.descriptor, 0, access=mmap.ACCESS_READ))
         return unpack(self._whole[place.start : end])
 
-    def view_of(self, place: Place) -> Any:
+    def view_of(self, place: MemoryRegion) -> Any:
         """Returns the value at this place. Its arrays need no memory until they are changed, and
         are valid until the place is used again.
         """

@@ -15,9 +15,9 @@ from importlib.metadata import version
 from pathlib import Path
 from typing import Any
 
-from fluffle.base.errors import contained, describe, nearest
+from fluffle.base.errors import closest_name, describe, reraise_if_fatal
 from fluffle.base.toml_file import read_toml
-from fluffle.config.differences import flat
+from fluffle.config.differences import flatten_table
 from fluffle.config.experiment_file import counterpart
 from fluffle.plugins.user_code import explain
 from fluffle.schemas import UserError
@@ -67,7 +67,7 @@ def read_app(folder: Path) -> FlowerApp:
         re.sub(r"[^A-Za-z0-9_.-]", "-", str(name))[:64].lstrip("._-") or "flower",
         parts["clientapp"],
         parts["serverapp"],
-        dict(flat(table_at(flwr, "app", "config"))),
+        dict(flatten_table(table_at(flwr, "app", "config"))),
         _supernodes(flwr),
     )
 
@@ -82,7 +82,7 @@ def run_config(app: FlowerApp, given: Iterable[str]) -> dict[str, Any]:
         for key, value in _pairs(text, "--run-config"):
             if key not in app.config:
                 ours = counterpart(key)
-                close = nearest(key, app.config)
+                close = closest_name(key, app.config)
                 known = (
                     f"did you mean {close}?"
                     if close
@@ -101,7 +101,7 @@ def node_config(text: str) -> dict[str, Any]:
     return dict(_pairs(text, "--node-config"))
 
 
-def in_federation(app: FlowerApp, given: Iterable[str]) -> FlowerApp:
+def with_federation_config(app: FlowerApp, given: Iterable[str]) -> FlowerApp:
     """Returns the app with the number of nodes in ``--federation-config``."""
     for text in given:
         for key, value in _pairs(text, "--federation-config"):
@@ -125,7 +125,7 @@ def load(folder: Path, place: str) -> Any:
     try:
         found = importlib.import_module(module)
     except BaseException as error:
-        contained(error)
+        reraise_if_fatal(error)
         way = ""
         if isinstance(error, ModuleNotFoundError):
             way = f". Install what the app needs: pip install -e {folder}"
@@ -144,7 +144,7 @@ def load(folder: Path, place: str) -> Any:
 
 
 @contextmanager
-def naming(part: str, folder: Path) -> Iterator[None]:
+def explain_app_errors(part: str, folder: Path) -> Iterator[None]:
     """Inside this context, an error in the app's code becomes a UserError with its file and line.
 
     part: ``ServerApp`` or ``ClientApp``.
@@ -169,7 +169,9 @@ def table_at(document: Any, *path: str) -> Mapping[str, Any]:
 
 def _pairs(text: str, option: str) -> Iterable[tuple[str, Any]]:
     if text.endswith(".toml"):
-        return flat(read_toml(Path(text).expanduser(), f"{option}: there is no file {text}"))
+        return flatten_table(
+            read_toml(Path(text).expanduser(), f"{option}: there is no file {text}")
+        )
     pairs = _PAIR.findall(text)
     for key, value in pairs:
         if "," in value and value[0] not in "'\"{":
@@ -181,7 +183,7 @@ def _pairs(text: str, option: str) -> Iterable[tuple[str, Any]]:
     try:
         if _PAIR.sub("", text).strip():
             raise ValueError
-        return flat(tomllib.loads(lines))
+        return flatten_table(tomllib.loads(lines))
     except ValueError:
         raise UserError(
             f"{option} {text!r}: write pairs as for flwr run, such as "

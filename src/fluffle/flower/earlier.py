@@ -1,7 +1,7 @@
 """Runs of release 0.2.0 continue with the clients' configurations that they have stored.
 
-``Sent.configs`` has each configuration with its first round. A value ``{"run_config.": key}``
-stands for this key's value, and None for the round.
+``TaskParameters.configs`` has each configuration with its first round. A value ``{"run_config.":
+key}`` stands for this key's value, and None for the round.
 """
 
 from __future__ import annotations
@@ -9,17 +9,17 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from fluffle.flower.task_parameters import RUN_CONFIG, Sent
+from fluffle.flower.task_parameters import RUN_CONFIG, TaskParameters
 from fluffle.schemas import Experiment
 
 
 def stored_configs(begun: Experiment | None) -> list[tuple[int, Mapping[str, Any]]]:
-    """Returns ``Sent.configs`` of the experiment that a run folder already has."""
+    """Returns ``TaskParameters.configs`` of the experiment that a run folder already has."""
     parameters: Any = begun.task.parameters if begun else None
-    return Sent.of(**parameters).configs if parameters else []
+    return TaskParameters.of(**parameters).configs if parameters else []
 
 
-def stored_config(sent: Sent, number: int) -> dict[str, Any]:
+def stored_config(sent: TaskParameters, number: int) -> dict[str, Any]:
     """Returns the configuration of a round."""
     stored = next(config for first, config in reversed(sent.configs) if first <= number)
     config = {

@@ -12,7 +12,7 @@ from contextlib import contextmanager
 
 import numpy as np
 
-from fluffle.base.global_random import seed_for_good, seed_frameworks
+from fluffle.base.global_random import seed_frameworks, seed_globally
 
 _ALONE = threading.RLock()
 _here = threading.local()
@@ -38,12 +38,12 @@ def noise_repeats() -> bool:
 
 
 @contextmanager
-def alone(seed: int | None) -> Iterator[None]:
+def exclusive_rng(seed: int | None) -> Iterator[None]:
     """Inside this context, only this thread runs the app, with random numbers from ``seed``. With
     None, the seeds come from the operating system.
     """
     with _ALONE:
-        seed_for_good(seed)
+        seed_globally(seed)
         _here.is_alone = True
         try:
             yield
@@ -51,17 +51,17 @@ def alone(seed: int | None) -> Iterator[None]:
             _here.is_alone = False
 
 
-def is_alone() -> bool:
-    """Returns whether this thread is inside ``alone``. On a grid, only a ClientApp is."""
+def holds_rng() -> bool:
+    """Returns whether this thread is inside ``exclusive_rng``. On a grid, only a ClientApp is."""
     return getattr(_here, "is_alone", False)
 
 
 @contextmanager
-def importing(seed: int) -> Iterator[None]:
+def seed_for_import(seed: int) -> Iterator[None]:
     """Seed the generators for a ServerApp that is imported inside this context. If the app seeds
     them itself, its seeds stay.
     """
-    seed_for_good(seed)
+    seed_globally(seed)
     yield
     torch = sys.modules.get("torch")
     # Without a seed, PyTorch has chosen a much larger number.

@@ -16,7 +16,7 @@ OF_CLIENTS = "clients_"
 _MAX_PER_SOURCE = MAX_METRICS // 2 - 1
 
 
-def flat(metrics: Mapping[str, Any] | None, most: int = MAX_METRICS) -> dict[str, float]:
+def flatten_metrics(metrics: Mapping[str, Any] | None, most: int = MAX_METRICS) -> dict[str, float]:
     """Returns the metrics that are numbers. A list ``name`` becomes ``name.0``, ``name.1``, … if
     there is room for all of its numbers.
 
@@ -28,12 +28,12 @@ def flat(metrics: Mapping[str, Any] | None, most: int = MAX_METRICS) -> dict[str
     found = dict(numbers[:most])
     for name, values in given.items():
         if isinstance(values, list) and len(found) + len(values) <= most:
-            found |= flat({f"{name}.{at}": value for at, value in enumerate(values)})
+            found |= flatten_metrics({f"{name}.{at}": value for at, value in enumerate(values)})
     return found
 
 
-def nested(metrics: Mapping[str, float]) -> dict[str, Any]:
-    """Returns the metrics with their lists. This function reverses ``flat``."""
+def unflatten_metrics(metrics: Mapping[str, float]) -> dict[str, Any]:
+    """Returns the metrics with their lists. This function reverses ``flatten_metrics``."""
     found: dict[str, Any] = {}
     for key, value in metrics.items():
         name, dot, at = key.rpartition(".")
@@ -50,13 +50,13 @@ def with_loss(measured: tuple[float | None, Mapping[str, Any]] | None) -> dict[s
     return ({} if loss is None else {"loss": float(loss)}) | dict(metrics or {})
 
 
-def of_evaluation(
+def merge_metrics(
     server: Mapping[str, Any] | None, clients: Mapping[str, Any] | None
 ) -> dict[str, float]:
     """Returns the metrics of a version, from what the server and the clients have measured."""
-    of_clients = flat(clients, _MAX_PER_SOURCE)
-    of_server = flat(server, 2 * _MAX_PER_SOURCE - len(of_clients))
-    of_clients = flat(clients, 2 * _MAX_PER_SOURCE - len(of_server))
+    of_clients = flatten_metrics(clients, _MAX_PER_SOURCE)
+    of_server = flatten_metrics(server, 2 * _MAX_PER_SOURCE - len(of_clients))
+    of_clients = flatten_metrics(clients, 2 * _MAX_PER_SOURCE - len(of_server))
     named = {f"{OF_CLIENTS}{name}": value for name, value in of_clients.items()}
     return with_usual_names(of_server | named)
 
@@ -79,8 +79,8 @@ def with_usual_names(metrics: Mapping[str, float]) -> dict[str, float]:
     return found
 
 
-def by_place(metrics: Mapping[str, float]) -> tuple[dict[str, float], dict[str, float]]:
-    """Returns the metrics of ``of_evaluation``: those of the server, those of the clients."""
+def split_metrics(metrics: Mapping[str, float]) -> tuple[dict[str, float], dict[str, float]]:
+    """Returns the metrics of ``merge_metrics``: those of the server, those of the clients."""
     own = dict(metrics)
     for usual in ("accuracy", "loss"):
         rest = {name: value for name, value in own.items() if name != usual}

@@ -10,13 +10,13 @@ from typing import Any
 
 import numpy as np
 
-from fluffle.flower.apps import load, naming
-from fluffle.flower.generators import alone, seed_of
+from fluffle.flower.apps import explain_app_errors, load
+from fluffle.flower.generators import exclusive_rng, seed_of
 from fluffle.flower.privacy import has_noisy_mod
-from fluffle.flower.releases import Context, Message, RecordDict, packed, unpacked
+from fluffle.flower.releases import Context, Message, RecordDict, pack_records, unpack_records
 from fluffle.flower.serialisation import message_of, tensors_of
 from fluffle.schemas import Tensors, UserError
-from fluffle.worker.engines.arrays.seeding import has_noisy_library
+from fluffle.worker.engines.arrays.seeding import has_privacy_library
 
 #: The ids 0 and 1 belong to Flower's server.
 _FIRST_NODE = 2
@@ -75,20 +75,20 @@ class Nodes:
             run_id=1,
             node_id=node_of(client),
             node_config={"partition-id": int(client), "num-partitions": self.count, **own},
-            state=unpacked(state[_STATE].tobytes()) if state else RecordDict(),
+            state=unpack_records(state[_STATE].tobytes()) if state else RecordDict(),
             run_config=dict(self.run_config),
         )
-        with naming("ClientApp", self.folder):
+        with explain_app_errors("ClientApp", self.folder):
             reply = self.app(message, context)
             if not isinstance(reply, Message):
                 raise UserError(f"the ClientApp must return a Message, not {type(reply).__name__}")
             if not context.state:
                 return reply, {}
-            return reply, {_STATE: np.frombuffer(packed(context.state), np.uint8)}
+            return reply, {_STATE: np.frombuffer(pack_records(context.state), np.uint8)}
 
     def seed_or_secret(self, seed: int) -> int | None:
         """Returns the seed; None if the clients add noise that must stay secret."""
-        adds_noise = has_noisy_mod(self.app) or has_noisy_library()
+        adds_noise = has_noisy_mod(self.app) or has_privacy_library()
         return None if adds_noise and not self.noise_repeats else seed
 
     def answer(
@@ -97,7 +97,7 @@ class Nodes:
         """As ``reply``, for messages of a ``Grid``. The message's id decides the random numbers."""
         received = message_of(message)
         seed = seed_of(self.seed, int(received.metadata.message_id))
-        with alone(self.seed_or_secret(seed)):
+        with exclusive_rng(self.seed_or_secret(seed)):
             reply, kept = self.reply(received, client, state)
-        with naming("ClientApp", self.folder):
+        with explain_app_errors("ClientApp", self.folder):
             return tensors_of(reply), kept

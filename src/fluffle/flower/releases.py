@@ -13,7 +13,7 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from fluffle.base.command_lines import to_install
+from fluffle.base.command_lines import install_command
 from fluffle.schemas import UserError
 
 os.environ["FLWR_TELEMETRY_ENABLED"] = "0"  # also for processes that this one starts
@@ -51,7 +51,7 @@ try:
 except ModuleNotFoundError as error:
     if str(error.name).partition(".")[0] != "flwr":
         raise
-    raise UserError(f"Flower apps need Flower 1.24 or newer: {to_install('flower')}") from None
+    raise UserError(f"Flower apps need Flower 1.24 or newer: {install_command('flower')}") from None
 
 try:
     from flwr.compat.common import recorddict_compat as recorddict_compat
@@ -92,12 +92,12 @@ else:  # newer releases of Flower need an identity before they create a message
     TaskIdentity.task_id = TaskIdentity.run_id = TaskIdentity.node_id = 1
 
 
-def packed(records: Any) -> bytes:
+def pack_records(records: Any) -> bytes:
     """Returns a ``RecordDict`` as bytes."""
     made: bytes = serde.recorddict_to_proto(records).SerializeToString()
     return made
 
 
-def unpacked(data: bytes) -> Any:
-    """Returns the ``RecordDict`` that ``packed`` has written."""
+def unpack_records(data: bytes) -> Any:
+    """Returns the ``RecordDict`` that ``pack_records`` has written."""
     return serde.recorddict_from_proto(ProtoRecordDict.FromString(data))

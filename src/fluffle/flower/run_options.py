@@ -8,8 +8,8 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any
 
-from fluffle.config.differences import flat
-from fluffle.config.experiment_file import changed
+from fluffle.config.differences import flatten_table
+from fluffle.config.experiment_file import apply_settings
 from fluffle.flower.apps import FlowerApp, table_at
 from fluffle.flower.nodes import Nodes
 from fluffle.runner.placement import Placement
@@ -41,7 +41,7 @@ _KEYS = {
 
 
 @dataclass(frozen=True)
-class Request:
+class RunOptions:
     """An app with the options of the command."""
 
     app: FlowerApp
@@ -59,7 +59,7 @@ class Request:
 
     def with_settings(self, document: dict[str, Any]) -> dict[str, Any]:
         """Returns these tables with the user's settings."""
-        return changed(document, self.settings, self.environment)
+        return apply_settings(document, self.settings, self.environment)
 
     @cached_property
     def asked(self) -> Mapping[str, Any]:
@@ -68,7 +68,11 @@ class Request:
 
     def keys_that_are(self, meaning: str) -> list[str]:
         """Returns the user's keys with this meaning in ``_KEYS``."""
-        keys = [key for key, value in flat(self.asked) if (key, value) != ("devices.stragglers", 0)]
+        keys = [
+            key
+            for key, value in flatten_table(self.asked)
+            if (key, value) != ("devices.stragglers", 0)
+        ]
         return [
             key
             for key in keys

@@ -5,12 +5,12 @@ from __future__ import annotations
 import logging
 
 from fluffle.aggregator.ledger.provenance import is_led_by_app
-from fluffle.aggregator.ledger.view import recorded
+from fluffle.aggregator.ledger.view import read_run_meta
 from fluffle.flower.apps import table_at
 from fluffle.flower.grid.server_app import run_on_grid
 from fluffle.flower.replaced.running import run_replaced
 from fluffle.flower.replaced.strategies import NAMED
-from fluffle.flower.run_options import Request
+from fluffle.flower.run_options import RunOptions
 from fluffle.run_object import Run
 from fluffle.runner.launch import expect_run_in
 from fluffle.schemas import Experiment
@@ -20,7 +20,7 @@ from fluffle.worker.engines.runtime import configure
 _log = logging.getLogger(__name__)
 
 
-def run_app(request: Request) -> Run:
+def run_app(request: RunOptions) -> Run:
     """Run or resume a Flower app. Raises: UserError; Stopped after Ctrl-C."""
     engine = table_at(request.asked, "training").get("engine")
     # The ServerApp may use the engine before the run begins.
@@ -36,9 +36,9 @@ def run_app(request: Request) -> Run:
     return run_on_grid(request)
 
 
-def _experiment_in(request: Request) -> Experiment | None:
+def _experiment_in(request: RunOptions) -> Experiment | None:
     """Returns the experiment of the Flower run that the run folder already contains."""
-    if request.out is None or "experiment" not in recorded(request.out):
+    if request.out is None or "experiment" not in read_run_meta(request.out):
         return None
     experiment = Run(request.out).experiment
     return experiment if experiment.task.name == "flower" else None

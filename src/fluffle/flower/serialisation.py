@@ -13,7 +13,7 @@ from typing import Any
 
 import numpy as np
 
-from fluffle.flower.releases import Array, ArrayRecord, RecordDict, message_pb2, packed, serde
+from fluffle.flower.releases import Array, ArrayRecord, RecordDict, message_pb2, pack_records, serde
 from fluffle.schemas import Tensors
 
 #: The group of a message's tensors.
@@ -27,7 +27,7 @@ def tensors_of(message: Any) -> Tensors:
     if message.has_error():
         head.error.CopyFrom(serde.error_to_proto(message.error))
     else:
-        head.content.CopyFrom(serde.recorddict_to_proto(_hollow(message.content)))
+        head.content.CopyFrom(serde.recorddict_to_proto(_without_array_data(message.content)))
         parts = [array.data for array in _arrays(message.content)]
     parts.insert(0, head.SerializeToString())
     return {f"{_GROUP}/{at}": np.frombuffer(part, np.uint8) for at, part in enumerate(parts)}
@@ -52,7 +52,7 @@ def digest_of(message: Any) -> str:
     """Returns a hash of a message's node, type and content, but not of its time."""
     about = message.metadata
     digest = hashlib.sha256(f"{about.dst_node_id} {about.message_type}".encode())
-    digest.update(packed(_hollow(message.content)))
+    digest.update(pack_records(_without_array_data(message.content)))
     for array in _arrays(message.content):
         digest.update(array.data)
     return digest.hexdigest()
@@ -63,7 +63,7 @@ def _arrays(content: Any) -> Iterator[Any]:
         yield from record.values()
 
 
-def _hollow(content: Any) -> Any:
+def _without_array_data(content: Any) -> Any:
     """Returns the records, with arrays that have no data."""
     hollow = RecordDict(dict(content))
     for name, record in content.array_records.items():

@@ -12,14 +12,21 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fluffle.flower.earlier import stored_config
-from fluffle.flower.generators import alone, noise_repeats, seed_of
-from fluffle.flower.metrics import of_evaluation
+from fluffle.flower.generators import exclusive_rng, noise_repeats, seed_of
+from fluffle.flower.metrics import merge_metrics
 from fluffle.flower.nodes import Nodes
-from fluffle.flower.replaced.captured_strategy import Started
-from fluffle.flower.replaced.messages import Arrays, Format, ask, config_in, to_train, trained
-from fluffle.flower.replaced.server_app import started_here
+from fluffle.flower.replaced.captured_strategy import CapturedStrategy
+from fluffle.flower.replaced.messages import (
+    Arrays,
+    RecordKeys,
+    call_client,
+    config_in,
+    parse_train_reply,
+    train_message,
+)
+from fluffle.flower.replaced.server_app import started_strategy
 from fluffle.flower.serialisation import message_among
-from fluffle.flower.task_parameters import Sent
+from fluffle.flower.task_parameters import TaskParameters
 from fluffle.plugins.registry import FOLDER
 from fluffle.schemas import UserError
 from fluffle.schemas.tensors import tensors_sha256
@@ -29,13 +36,15 @@ from fluffle.worker.tasks.array_task import ArrayTask
 class FlowerTask(ArrayTask):
     """A task that trains with the ClientApp of the Flower app in the folder ``FLUFFLE_TASK``."""
 
-    seeds_generators = False  # ``alone`` seeds them, because it knows when noise must be secret
+    seeds_generators = (
+        False  # ``exclusive_rng`` seeds them, because it knows when noise must be secret
+    )
     corrects_mode = False  # an app has the same results as in Flower
 
     def __init__(self, app: str, **parameters: Any) -> None:
-        """app, parameters: see ``Sent.to_parameters``."""
-        self._sent = Sent.of(app, **parameters)
-        self._format = Format(**self._sent.format)
+        """app, parameters: see ``TaskParameters.to_parameters``."""
+        self._sent = TaskParameters.of(app, **parameters)
+        self._format = RecordKeys(**self._sent.format)
         self._names = [name for name, _, _ in self._sent.arrays]
         self._measured: tuple[Any, Mapping[str, float]] = None, {}
 
@@ -69,10 +78,10 @@ class FlowerTask(ArrayTask):
             answer, kept = nodes.answer(of_grid, client, state)
             return weights, 1, {}, kept, answer
         config = config_in(extras) if extras else self._config(version, weights)
-        message = to_train(self._format, weights, config, client)
-        with alone(nodes.seed_or_secret(int(rng.integers(2**32)))):
+        message = train_message(self._format, weights, config, client)
+        with exclusive_rng(nodes.seed_or_secret(int(rng.integers(2**32)))):
             reply, kept = nodes.reply(message, client, state)
-        arrays, examples, metrics = trained(self._format, reply, self._names)
+        arrays, examples, metrics = parse_train_reply(self._format, reply, self._names)
         # An app may return only the arrays that clients share. The others keep their values.
         return {**weights, **arrays}, examples, metrics, kept
 
@@ -97,10 +106,10 @@ class FlowerTask(ArrayTask):
         self, weights: Arrays, version: int, state_of: Callable[[str], Arrays | None]
     ) -> Mapping[str, float]:
         def ask_client(message: Any, client: str) -> Any:
-            return ask(self._nodes, message, client, state_of(client))
+            return call_client(self._nodes, message, client, state_of(client))
 
-        with alone(seed_of(self.seed, version)):
-            return of_evaluation(*self._started.evaluate(version, weights, ask_client))
+        with exclusive_rng(seed_of(self.seed, version)):
+            return merge_metrics(*self._started.evaluate(version, weights, ask_client))
 
     def _config(self, version: int, weights: Arrays) -> Mapping[str, Any]:
         """In a simulation, the first training of a version asks the strategy, so that it already
@@ -109,7 +118,7 @@ class FlowerTask(ArrayTask):
         if self._sent.configs:
             return stored_config(self._sent, version + 1)
         started = self._started
-        with alone(seed_of(self.seed, version, 1)):
+        with exclusive_rng(seed_of(self.seed, version, 1)):
             return started.config(version + 1, weights)
 
     @cached_property
@@ -136,5 +145,5 @@ class FlowerTask(ArrayTask):
         )
 
     @cached_property
-    def _started(self) -> Started:
-        return started_here(self._sent.serverapp, self._nodes)
+    def _started(self) -> CapturedStrategy:
+        return started_strategy(self._sent.serverapp, self._nodes)

@@ -9,14 +9,15 @@ from typing import Any
 
 #: The name of the task in an experiment.
 NAME = "flower"
-#: ``Sent.arrays`` of a run on a grid. A task needs a model, but there the messages have the arrays.
+#: ``TaskParameters.arrays`` of a run on a grid. A task needs a model, but there the messages have
+#: the arrays.
 NO_MODEL = [("none", "float32", [1])]
 #: The prefix of the parameters that contain the app's ``run_config``.
 RUN_CONFIG = "run_config."
 
 
 @dataclass(frozen=True)
-class Sent:
+class TaskParameters:
     """What workers must know about a Flower run, besides the app's folder."""
 
     clientapp: str
@@ -40,7 +41,7 @@ class Sent:
         return {"app": json.dumps(facts), **own}
 
     @classmethod
-    def of(cls, app: str, **parameters: Any) -> Sent:
+    def of(cls, app: str, **parameters: Any) -> TaskParameters:
         """Returns the facts from the parameters that ``to_parameters`` has made."""
         own = {key.removeprefix(RUN_CONFIG): value for key, value in parameters.items()}
         return cls(run_config=own, **json.loads(app))

@@ -35,8 +35,8 @@ from fluffle.schemas.codec import one_line
 from fluffle.schemas.secure_masks import (
     Member,
     Sealed,
-    blur,
     mask_sum,
+    mask_sum_noise,
     require_cryptography,
     set_digest,
 )
@@ -177,7 +177,7 @@ class HelperService:
         else:
             key = str(self._seed).encode()
             about = str(request.version)
-        words += blur(words.size, key, about, policy.max_weight)
+        words += mask_sum_noise(words.size, key, about, policy.max_weight)
         return words
 
 
@@ -209,7 +209,7 @@ def check_helper_key(experiment: Experiment) -> None:
 
 
 @contextmanager
-def working(helper: HelperService) -> Iterator[None]:
+def serve_in_thread(helper: HelperService) -> Iterator[None]:
     """Inside this context, the helper answers requests in its own thread. If an error has ended
     this thread early, the context raises the error at its end.
     """

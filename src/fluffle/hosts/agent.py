@@ -54,7 +54,7 @@ _reporting = threading.Lock()
 _silence_s = 60.0
 
 
-class Failure(Exception):
+class HostError(Exception):
     """Why this host cannot train, and the remedy."""
 
 
@@ -118,7 +118,7 @@ def _check_tunnel(port: int) -> None:
 
 
 @contextlib.contextmanager
-def _alone(path: str) -> Iterator[None]:
+def _lock_folder(path: str) -> Iterator[None]:
     """Inside this context, no other agent works on this folder."""
     os.makedirs(os.path.dirname(path), exist_ok=True)
     with open(path + ".lock", "a") as file:
@@ -147,7 +147,7 @@ def _copy_of(tree: Json, root: str, held: contextlib.ExitStack) -> str:
     """
     base = os.path.join(root, "files", tree["name"])
     wanted = {_local(name): sha256 for name, sha256 in tree["files"]}
-    with _alone(base):
+    with _lock_folder(base):
         for number in itertools.count():
             folder = f"{base}-{number}"
             use = held.enter_context(open(folder + ".use", "a"))  # noqa: SIM115
@@ -193,7 +193,7 @@ def _synchronise(tree: Json, wanted: Dict[str, str], folder: str) -> None:
         for name in [*kept, *(names[number] for number in missing)]:
             path = os.path.join(folder, name)
             if name not in kept and _receive(path) != wanted[name]:
-                raise Failure(f"{name} was changed after the run had started. Restore this file.")
+                raise HostError(f"{name} was changed after the run had started. Restore this file.")
             index.write(json.dumps([name, wanted[name], _stamp(path)]) + "\n")
     for name in tree["programs"]:
         os.chmod(os.path.join(folder, _local(name)), 0o755)
@@ -295,7 +295,7 @@ def _python(version: str, root: str) -> str:
     tools += [(name, [*create, "python=" + version]) for name in ("micromamba", "mamba", "conda")]
     tools += [("pyenv", ["install", "--skip-existing", version])]
     failed = ""
-    with _alone(own):
+    with _lock_folder(own):
         if os.path.exists(own + ".unfinished"):
             shutil.rmtree(own, ignore_errors=True)
         python = _installed_python(version, root)
@@ -311,7 +311,7 @@ def _python(version: str, root: str) -> str:
             with contextlib.suppress(FileNotFoundError):
                 os.unlink(own + ".unfinished")
             return python
-    raise Failure(
+    raise HostError(
         f"it has no Python {_PYTHONS[0]} to {_PYTHONS[-1]} with the module venv{failed}. Install "
         "one there (Debian and Ubuntu: python3-venv), or uv or conda, which can fetch one."
     )
@@ -324,7 +324,7 @@ def _environment(python: str, packages: Json, has_gpu: bool, root: str, paths: J
     folder = os.path.join(root, "envs", hashlib.sha256(json.dumps(needs).encode()).hexdigest()[:16])
     own = os.path.join(folder, "bin", "python")
     finished = os.path.join(folder, "finished")
-    with _alone(folder):
+    with _lock_folder(folder):
         if os.path.exists(finished):
             return own
         report("step", text="installing packages")
@@ -333,7 +333,7 @@ def _environment(python: str, packages: Json, has_gpu: bool, root: str, paths: J
         error = error or _install(own, required, packages, paths)
         if error:
             shutil.rmtree(folder, ignore_errors=True)
-            raise Failure(
+            raise HostError(
                 f"the packages cannot be installed ({error}). Check requirements.txt, and the "
                 "host's disk and network."
             )
@@ -504,7 +504,7 @@ def main() -> None:
             arguments = (command, variables, folder, job["expected"], name, alive)
             threading.Thread(target=_work, args=arguments, daemon=True).start()
         threading.Event().wait()
-    except Failure as error:
+    except HostError as error:
         report("failed", text=str(error))
     except OSError as error:
         report("failed", text=f"{error}. Check that {root} is writable and has free space.")

@@ -61,7 +61,7 @@ class Tree:
 
 
 @cache
-def of_fluffle() -> Tree:
+def fluffle_tree() -> Tree:
     """Returns the Fluffle that runs here, which may be installed from a wheel or a clone."""
     package = Path(__file__).parents[1]
     files = _read({f"fluffle/{name}": path for name, path in _walk(package)})
@@ -76,7 +76,7 @@ def of_fluffle() -> Tree:
     return Tree("fluffle", "Fluffle", (*files, *made), {"PYTHONPATH": ""})
 
 
-def of_project(folder: Path, without: Collection[Path] = ()) -> Tree:
+def project_tree(folder: Path, without: Collection[Path] = ()) -> Tree:
     """Returns a project's files, without hidden files, runs, environments and private keys.
 
     without: further files and folders that stay here. Raises: UserError.
@@ -93,14 +93,14 @@ def of_project(folder: Path, without: Collection[Path] = ()) -> Tree:
     return Tree(name, f"the project {folder}", tuple(files), {FOLDER: ""})
 
 
-def of_data_sets(folders: Collection[Path]) -> Tree:
+def data_sets_tree(folders: Collection[Path]) -> Tree:
     """Returns these folders of the cache of data sets."""
     paths = {f"{one.name}/{name}": path for one in sorted(folders) for name, path in _walk(one)}
     names = ", ".join(sorted(folder.name for folder in folders))
     return Tree(_name("data", names), f"the data set {names}", _read(paths), {"FLUFFLE_DATA": ""})
 
 
-def of_authority(file: Path) -> Tree:
+def ca_certificate_tree(file: Path) -> Tree:
     """Returns the certificate with which workers check a broker."""
     files = _read({"ca.pem": file})
     return Tree("authority", f"the certificate {file}", files, {"FLUFFLE_TLS_CA": "ca.pem"})

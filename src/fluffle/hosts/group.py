@@ -8,10 +8,10 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from fluffle.base.errors import UserError
-from fluffle.base.output_files import trying_to
+from fluffle.base.output_files import explain_os_errors
 from fluffle.hosts.host_supervisor import Host
 from fluffle.hosts.hosts_file import Destination
-from fluffle.hosts.job import Job
+from fluffle.hosts.job import HostJob
 
 #: How long a run waits after it has lost its last host, in seconds.
 PATIENCE_S = 600.0
@@ -26,7 +26,7 @@ class Hosts:
     def __init__(
         self,
         destinations: Sequence[Destination],
-        job: Job,
+        job: HostJob,
         logs: Path,
         patience_s: float = PATIENCE_S,
     ) -> None:
@@ -48,7 +48,7 @@ class Hosts:
         """Begin to install and check the hosts, unless this has begun. No worker takes a turn."""
         if self._is_connecting:
             return
-        with trying_to(f"make the folder {self._logs}"):
+        with explain_os_errors(f"make the folder {self._logs}"):
             self._logs.mkdir(parents=True, exist_ok=True)
         self._is_connecting = True
         for host in self._hosts:

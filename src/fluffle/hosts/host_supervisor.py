@@ -24,7 +24,7 @@ from fluffle.base.errors import printable
 from fluffle.base.sizes import MIB, human_bytes
 from fluffle.hosts import agent, preflight, ssh
 from fluffle.hosts.hosts_file import Destination
-from fluffle.hosts.job import Job
+from fluffle.hosts.job import HostJob
 from fluffle.worker.engines import device_choice
 
 _log = logging.getLogger(__name__)
@@ -47,7 +47,7 @@ class _Lost(Exception):
 class Host:
     """One host, as the centre sees it. Other threads read the attributes."""
 
-    def __init__(self, destination: Destination, label: str, job: Job, logs: Path) -> None:
+    def __init__(self, destination: Destination, label: str, job: HostJob, logs: Path) -> None:
         """label: names the host's log and its workers. logs: the folder of the log."""
         self.destination = destination
         self.log = logs / f"host-{label}.log"
@@ -64,7 +64,7 @@ class Host:
         self._name = f"worker-{label}-{os.getpid()}"
         self._stopping = threading.Event()
         self._thread = threading.Thread(target=self._run, name=f"host-{label}", daemon=True)
-        self._connection: ssh.Connection | None = None
+        self._connection: ssh.SshConnection | None = None
         self._warnings: set[str] = set()
         self._step = self._workers = ""
         self._ready_at = 0.0
@@ -119,7 +119,7 @@ class Host:
         """Serve one connection. Returns why it has ended."""
         self._begin("connecting")
         try:
-            self._connection = connection = ssh.Connection(
+            self._connection = connection = ssh.SshConnection(
                 self.destination, self._job.tunnel.broker
             )
         except OSError as error:
@@ -132,7 +132,7 @@ class Host:
             connection.kill()
             connection.hang_up()
 
-    def _serve(self, connection: ssh.Connection) -> list[str]:
+    def _serve(self, connection: ssh.SshConnection) -> list[str]:
         """Returns the last errors of ssh when it has ended. Raises: _Lost."""
         errors: deque[str] = deque(maxlen=30)
         began = heartbeat_at = time.monotonic()
@@ -175,12 +175,12 @@ class Host:
                 self.cause = self.cause if self._is_unprepared else ""
                 self._is_unprepared = True
             else:
-                self._hear(report, connection)
+                self._handle_report(report, connection)
             if has_agent and not has_job:
                 errors.clear()  # a banner, or a warning that has not prevented the login
         return [line for line in errors if connection.port_in(line) is None]
 
-    def _hear(self, report: dict[str, Any], connection: ssh.Connection) -> None:
+    def _handle_report(self, report: dict[str, Any], connection: ssh.SshConnection) -> None:
         match report:
             case {"kind": "failed", "text": str(text)}:
                 raise _Lost(printable(text, 600))
@@ -194,7 +194,7 @@ class Host:
                 self._workers = {0: "no GPU", 1: "1 GPU"}.get(gpus, f"{gpus} GPUs")
                 self._begin("starting its workers and checking the data")
             case {"kind": "output", "worker": str(worker), "text": str(text)}:
-                self._hear_worker(worker, text)
+                self._handle_worker_line(worker, text)
             case {"kind": "output", "text": str(text)}:
                 self._note(text)
                 self.status = f"{self._step}: {printable(text, 60)}"
@@ -204,7 +204,7 @@ class Host:
                     raise _Lost(cause)
                 self._warn(f"{worker} has ended, and will be started again: {cause}")
 
-    def _hear_worker(self, worker: str, line: str) -> None:
+    def _handle_worker_line(self, worker: str, line: str) -> None:
         record = _object_in(line) or {}
         text = str(record.get("message", line))
         self._note(f"{worker}: {text}")
@@ -224,7 +224,7 @@ class Host:
             self._ready_at = time.monotonic()
             self.is_ready = True
 
-    def _send_files(self, name: str, numbers: list[Any], connection: ssh.Connection) -> None:
+    def _send_files(self, name: str, numbers: list[Any], connection: ssh.SshConnection) -> None:
         listed = {
             (one.name, n): file for one in self._job.trees for n, file in enumerate(one.files)
         }

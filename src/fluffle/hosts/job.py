@@ -16,9 +16,9 @@ from fluffle.base.sizes import human_bytes
 from fluffle.hosts import copied_files
 from fluffle.hosts.copied_files import Tree
 from fluffle.hosts.packages import Packages, packages_for
-from fluffle.hosts.preflight import Expected
+from fluffle.hosts.preflight import HostRequirements
 from fluffle.hosts.tunnel import Tunnel
-from fluffle.plugins.user_code import place_of
+from fluffle.plugins.user_code import locate_class
 from fluffle.schemas import Plan
 from fluffle.worker import datasets
 from fluffle.worker.engines import onednn
@@ -34,13 +34,13 @@ _PASSED_ON = (REQUIRE_GPU, "FLUFFLE_SPLIT_RULES")
 
 
 @dataclass(frozen=True)
-class Job:
+class HostJob:
     """All that a host gets from the centre."""
 
     tunnel: Tunnel
     trees: Sequence[Tree]
     packages: Packages
-    expected: Expected
+    expected: HostRequirements
     #: The options of ``fluffle worker``, and its environment variables.
     options: Sequence[str]
     variables: Mapping[str, str]
@@ -80,14 +80,14 @@ class Job:
 
 
 def job_for(
-    expected: Expected,
+    expected: HostRequirements,
     tunnel: Tunnel,
     options: Sequence[str],
     project: Path | None,
     *,
     classes: Iterable[str] = (),
     without: Collection[Path] = (),
-) -> Job:
+) -> HostJob:
     """Returns the job, and logs what is copied. This process must have read the task's data.
 
     project: the folder of the user's files, if the run needs any.
@@ -95,11 +95,11 @@ def job_for(
     Raises: UserError.
     """
     plan = expected.plan
-    copied = [copied_files.of_fluffle()]
+    copied = [copied_files.fluffle_tree()]
     data = given_data()
     own = None
     if project is not None:
-        own = copied_files.of_project(project, [*without, *tunnel.secrets])
+        own = copied_files.project_tree(project, [*without, *tunnel.secrets])
         for name in classes:
             _check_is_copied(name, project, own)
         if data and (inside := copied_files.name_in(own, project, data)):
@@ -107,9 +107,11 @@ def job_for(
             data = None
         copied.append(own)
     if datasets.fetched:
-        copied.append(copied_files.of_data_sets([one for one in datasets.fetched if one.is_dir()]))
+        copied.append(
+            copied_files.data_sets_tree([one for one in datasets.fetched if one.is_dir()])
+        )
     if tunnel.authority is not None:
-        copied.append(copied_files.of_authority(tunnel.authority))
+        copied.append(copied_files.ca_certificate_tree(tunnel.authority))
     _log.info("Each host gets what it lacks of: %s.", "; ".join(map(_with_size, copied)))
     if own is not None:
         _log.info("Hosts get neither the project's hidden files nor your environment variables.")
@@ -122,7 +124,7 @@ def job_for(
     variables |= {ENGINE: engine_for(plan).name, logs.FORMAT: "json", "FLUFFLE_LOG_LEVEL": "info"}
     variables |= onednn.for_workers()
     path = os.curdir if project is None else path_to(project)
-    return Job(tunnel, copied, packages, expected, options, variables, path)
+    return HostJob(tunnel, copied, packages, expected, options, variables, path)
 
 
 def path_to(project: Path) -> str:
@@ -147,7 +149,7 @@ def _check_is_copied(name: str, project: Path, tree: Tree) -> None:
     if all(one.name != os.path.normpath(file) for one in tree.files):
         raise UserError(
             f"--hosts copies only the folder {project}, without hidden files and runs, so hosts "
-            f"would lack {place_of(name, project)[0]}. Move the file there, and name it by a "
+            f"would lack {locate_class(name, project)[0]}. Move the file there, and name it by a "
             "relative path."
         )
 

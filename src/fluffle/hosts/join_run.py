@@ -17,11 +17,11 @@ from pathlib import Path
 from fluffle.broker import Broker, WorkerPort
 from fluffle.hosts.group import Hosts
 from fluffle.hosts.hosts_file import Destination
-from fluffle.hosts.job import Job, check_states_travel, job_for, path_to
-from fluffle.hosts.preflight import Expected, described
+from fluffle.hosts.job import HostJob, check_states_travel, job_for, path_to
+from fluffle.hosts.preflight import HostRequirements, describe_task_data
 from fluffle.hosts.tunnel import Tunnel
-from fluffle.plugins.registry import FOLDER, usual_code
-from fluffle.plugins.user_code import place_of
+from fluffle.plugins.registry import FOLDER, default_code_folder
+from fluffle.plugins.user_code import locate_class
 from fluffle.schemas import Assignment, DecodeError, GlobalModel, Plan
 from fluffle.schemas.metadata.provenance import DataDescription
 from fluffle.worker.data.stored_readings import reading_as
@@ -38,7 +38,7 @@ _MODEL_S = 2.0
 
 
 @dataclass
-class Joining:
+class HostsService:
     """Keeps workers on the hosts until the run ends or ``stop`` is called."""
 
     destinations: Sequence[Destination]
@@ -101,14 +101,14 @@ class Joining:
                 return model.final
         return False
 
-    def _job(self, plan: Plan) -> Job:
+    def _job(self, plan: Plan) -> HostJob:
         check_states_travel(plan)
         configure(1, plan.training.engine)
-        registry.forget()  # the project may have been edited since the last run
+        registry.unload_tasks()  # the project may have been edited since the last run
         options = [*self.options]
-        project = usual_code() if FOLDER in os.environ else None
-        if (chosen := registry.in_use().task) is not None:
-            file, kind = place_of(chosen, Path())
+        project = default_code_folder() if FOLDER in os.environ else None
+        if (chosen := registry.get_local_task().task) is not None:
+            file, kind = locate_class(chosen, Path())
             project = file.parent
             options += ["--task", f"{os.path.join(path_to(project), file.name)}:{kind}"]
         nothing = DataDescription()
@@ -116,8 +116,8 @@ class Joining:
             registry.prepare(plan.task.name, lambda *_: None)
             task = registry.load_task(plan)
             has_none = isinstance(task, StreamedTask) or type(task).dataset is ArrayTask.dataset
-            description = described(plan, () if has_none else ["dataset"], nothing)
-            expected = Expected(
+            description = describe_task_data(plan, () if has_none else ["dataset"], nothing)
+            expected = HostRequirements(
                 plan=plan, description=description, accepts_changes=self.accepts_changes
             )
             return job_for(expected, self.tunnel, options, project)

@@ -15,7 +15,7 @@ from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
 from fluffle.base.errors import UserError
-from fluffle.base.packages import REQUIREMENTS, TENSORFLOW, lack_of, packages_of
+from fluffle.base.packages import REQUIREMENTS, TENSORFLOW, packages_of, unmet_requirement
 from fluffle.hosts.copied_files import Tree
 from fluffle.schemas import Plan
 from fluffle.worker.engines.registry import engine_for
@@ -49,7 +49,7 @@ def packages_for(plan: Plan, folder: Path | None, project: Tree | None) -> Packa
     for package in named:
         if canonicalize_name(package.name) == "fluffle":
             extras |= package.extras
-            if lack := lack_of(str(package)):
+            if lack := unmet_requirement(str(package)):
                 raise UserError(
                     f"{REQUIREMENTS} names {package}, but {lack}, and hosts get this Fluffle. "
                     "Remove the line."

@@ -16,8 +16,8 @@ from pathlib import Path
 from pydantic import BaseModel
 
 from fluffle.base.errors import UserError, printable
-from fluffle.base.packages import lack_of
-from fluffle.plugins.registry import usual_code
+from fluffle.base.packages import unmet_requirement
+from fluffle.plugins.registry import default_code_folder
 from fluffle.schemas import Plan
 from fluffle.schemas.metadata.provenance import DataDescription
 from fluffle.worker.data.stored_readings import reading_as
@@ -34,7 +34,7 @@ log = logging.getLogger(__name__)
 PASSED = "The worker is ready."
 
 
-class Expected(BaseModel, frozen=True):
+class HostRequirements(BaseModel, frozen=True):
     """What the centre has, and a host must have, too."""
 
     plan: Plan
@@ -49,7 +49,9 @@ class Expected(BaseModel, frozen=True):
     accepts_changes: bool = False
 
 
-def described(plan: Plan, parts: Iterable[str], earlier: DataDescription) -> DataDescription:
+def describe_task_data(
+    plan: Plan, parts: Iterable[str], earlier: DataDescription
+) -> DataDescription:
     """Returns the description of a user's data, after these methods of the task have read them."""
     task = registry.load_task(plan)
     if type(task) in registry.TASKS.values():
@@ -61,19 +63,19 @@ def described(plan: Plan, parts: Iterable[str], earlier: DataDescription) -> Dat
 
 
 @contextmanager
-def checked() -> Iterator[None]:
+def preflight_checks() -> Iterator[None]:
     """Inside this context, the worker may take turns. Raises: UserError if it must not."""
-    expected = Expected.model_validate_json(sys.stdin.readline())
+    expected = HostRequirements.model_validate_json(sys.stdin.readline())
     if expected.data is not None:
         _use_data(Path(expected.data).expanduser())
     plan = expected.plan
-    root = registry.given_data() or usual_code()
+    root = registry.given_data() or default_code_folder()
     with reading_as(expected.earlier, plan.task.name, root, expected.started):
         _check_versions(expected.versions)
         registry.prepare(plan.task.name, lambda *_: None)
         _check_data(expected)
         _check_gpu(plan)
-        registry.forget()  # each run reads its own examples, and these would stay in memory
+        registry.unload_tasks()  # each run reads its own examples, and these would stay in memory
         log.info(PASSED)
         if not sys.stdin.readline():
             raise UserError("the centre has ended before the run began")
@@ -87,11 +89,11 @@ def _use_data(place: Path) -> None:
             "which is copied."
         )
     os.environ[registry.DATA] = str(place)
-    registry.use(registry.in_use().task)
+    registry.set_local_task(registry.get_local_task().task)
 
 
 def _check_versions(versions: Iterable[str]) -> None:
-    lacks = {version: lack_of(version) for version in versions}
+    lacks = {version: unmet_requirement(version) for version in versions}
     others = [f"{one} ({lack})" for one, lack in lacks.items() if lack.endswith("is installed")]
     if others:
         log.warning(
@@ -100,9 +102,11 @@ def _check_versions(versions: Iterable[str]) -> None:
         )
 
 
-def _check_data(expected: Expected) -> None:
+def _check_data(expected: HostRequirements) -> None:
     parts = [part.removesuffix("()") for part in expected.description.parts]
-    change = expected.description.change_to(described(expected.plan, parts, expected.earlier))
+    change = expected.description.change_to(
+        describe_task_data(expected.plan, parts, expected.earlier)
+    )
     if change is None:
         return
     differ = f"its data differ from the centre's: {printable(change, 300)}."

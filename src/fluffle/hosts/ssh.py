@@ -80,7 +80,7 @@ def _agent() -> bytes:
     return Path(agent.__file__).read_bytes()
 
 
-class Connection:
+class SshConnection:
     """A process of ssh. Neither it nor the ssh of a jump host outlives this process."""
 
     def __init__(self, destination: Destination, broker: tuple[str, int]) -> None:

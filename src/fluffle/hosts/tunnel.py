@@ -6,10 +6,10 @@ from urllib.parse import parse_qsl, quote, urlencode, urlsplit
 
 from fluffle.base.errors import UserError
 from fluffle.broker.rabbitmq.amqp.broker_url import (
-    alternatives,
     authority_of,
     parameters_of,
     secrets_of,
+    split_cluster_url,
 )
 
 #: Parameters of a URL that name files of the centre.
@@ -21,7 +21,7 @@ class Tunnel:
 
     def __init__(self, url: str) -> None:
         """url: that of a worker on this machine. Raises: UserError."""
-        if len(alternatives(url)) > 1:
+        if len(split_cluster_url(url)) > 1:
             raise UserError("--hosts makes a tunnel to one server. Name only one in --broker.")
         parameters = parameters_of(url)
         self._parts = urlsplit(url)

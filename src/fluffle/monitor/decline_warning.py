@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from fluffle.aggregator.ledger.facts.quality_decline import MISLEADS, Decline
-from fluffle.base.command_lines import to_paste
+from fluffle.base.command_lines import shell_command
 from fluffle.worker.engines.model_files import saved_model
 
 
@@ -27,4 +27,6 @@ def decline_warning(decline: Decline | None, folder: Path) -> str | None:
 
 def best_model(folder: Path) -> str:
     """Returns the path of the best model's file, or the command that writes this file."""
-    return str(saved_model(folder, best=True) or to_paste("export", folder, "--version", "best"))
+    return str(
+        saved_model(folder, best=True) or shell_command("export", folder, "--version", "best")
+    )

@@ -48,7 +48,7 @@ class _Quiet(WSGIRequestHandler):
 
 
 @contextmanager
-def served(
+def serve_probes(
     registry: CollectorRegistry, port: int, address: str, readiness: Readiness | None = None
 ) -> Iterator[str]:
     """Inside this context, serve the metrics and the health checks. Yields the URL of the metrics.

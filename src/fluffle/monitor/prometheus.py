@@ -25,7 +25,7 @@ from prometheus_client.registry import Collector
 
 from fluffle.aggregator.coordinator.rejection_groups import REASONS
 from fluffle.aggregator.ledger.facts.sites import Site
-from fluffle.aggregator.ledger.view import Facts, facts, opened
+from fluffle.aggregator.ledger.view import RunFacts, open_ledger, read_run_facts
 from fluffle.aggregator.observers.base import Observer
 from fluffle.schemas import ClientFailed, ClientUpdate, Evaluation, GlobalModel, Message, UserError
 from fluffle.schemas.messages import VALIDATION
@@ -52,7 +52,7 @@ def new_registry() -> CollectorRegistry:
     return registry
 
 
-def tell_service(registry: CollectorRegistry, role: str, federation: str) -> None:
+def register_service_info(registry: CollectorRegistry, role: str, federation: str) -> None:
     """Add the role, federation and version, because one Prometheus may read many federations."""
     about = {"role": role, "federation": federation, "version": version("fluffle")}
     prometheus.Info(
@@ -69,7 +69,7 @@ class AggregatorMetrics(Collector, Observer):
         self._federation = federation
         self.service: AggregatorService | None = None
         self._folder = folder
-        self._facts: Facts | None = None
+        self._facts: RunFacts | None = None
         self._lock = threading.Lock()
         text = (
             "Fold: processing a message, including the computation of a new version. Commit: "
@@ -103,22 +103,22 @@ class AggregatorMetrics(Collector, Observer):
         """Yields the metrics: totals from the ledger, and the coordinator's present state."""
         with self._lock:
             # If the ledger cannot be read, keep the last facts.
-            with suppress(UserError), opened(self._folder) as ledger:
-                self._facts = facts(ledger, self._facts)
+            with suppress(UserError), open_ledger(self._folder) as ledger:
+                self._facts = read_run_facts(ledger, self._facts)
             now = self._facts
             self._scrapes.append(time.monotonic())
         if now is not None:
-            yield from _of_ledger(now, self._federation)
+            yield from _ledger_metrics(now, self._federation)
             free = shutil.disk_usage(self._folder).free
             yield _gauge("disk_free_bytes", "Free space on the run folder's disk.", free)
-        yield from _of_coordinator(self.service)
+        yield from _coordinator_metrics(self.service)
         presence = self.service.presence if self.service else None
-        yield from _of_sites(now.sites if now else [], presence.last_heard if presence else {})
+        yield from _site_metrics(now.sites if now else [], presence.last_heard if presence else {})
         if now is not None and now.status != "running":
             self._end_was_read.set()
 
 
-def _of_ledger(now: Facts, federation: str) -> Iterator[core.Metric]:
+def _ledger_metrics(now: RunFacts, federation: str) -> Iterator[core.Metric]:
     name = now.experiment.experiment.name
     about = {"run_id": now.run_id, "experiment": name, "federation": federation}
     yield core.InfoMetricFamily("fluffle_run", "The run that these metrics describe.", about)
@@ -166,7 +166,7 @@ def _of_ledger(now: Facts, federation: str) -> Iterator[core.Metric]:
                 yield _gauge(gauge, said, None)
 
 
-def _of_coordinator(service: AggregatorService | None) -> Iterator[core.Metric]:
+def _coordinator_metrics(service: AggregatorService | None) -> Iterator[core.Metric]:
     """Yields the present state. Another thread changes the coordinator, so the numbers may not
     include the newest message yet.
     """
@@ -191,7 +191,7 @@ def _of_coordinator(service: AggregatorService | None) -> Iterator[core.Metric]:
     yield _gauge("quorum_updates", text, experiment.quorum)
 
 
-def _of_sites(sites: list[Site], heard: Mapping[str, float]) -> Iterator[core.Metric]:
+def _site_metrics(sites: list[Site], heard: Mapping[str, float]) -> Iterator[core.Metric]:
     """Yields a series for each site in ``participation.residents``, and for no other sender."""
     if not sites:
         return
@@ -213,10 +213,10 @@ def _of_sites(sites: list[Site], heard: Mapping[str, float]) -> Iterator[core.Me
         if at:
             seen.add_metric([site.name], at)
     yield from (versions, seen)
-    yield from _of_site_results([site for site in sites if site.evaluated_version is not None])
+    yield from _site_result_metrics([site for site in sites if site.evaluated_version is not None])
 
 
-def _of_site_results(sites: list[Site]) -> Iterator[core.Metric]:
+def _site_result_metrics(sites: list[Site]) -> Iterator[core.Metric]:
     """Yields the newest held-out metrics of the sites that share them."""
     text = "A metric of the global model on the site's held-out examples."
     values = core.GaugeMetricFamily("fluffle_site_held_out", text, labels=["site", "metric"])
@@ -232,7 +232,7 @@ def _of_site_results(sites: list[Site]) -> Iterator[core.Metric]:
     yield from (values, versions, far)
 
 
-def _staleness(now: Facts) -> core.HistogramMetricFamily:
+def _staleness(now: RunFacts) -> core.HistogramMetricFamily:
     bounds = (*_STALENESS, float("inf"))
     within = [0] * len(bounds)
     for staleness, found in now.by_staleness.items():

@@ -20,7 +20,7 @@ from rich.text import Text
 
 from fluffle.aggregator.observers import progress_log
 from fluffle.base import logs
-from fluffle.base.command_lines import to_paste
+from fluffle.base.command_lines import shell_command
 from fluffle.base.debugger import before_breakpoints
 from fluffle.base.sizes import MB, human_bytes
 from fluffle.base.terminal import ALIKE
@@ -28,7 +28,7 @@ from fluffle.monitor.decline_warning import decline_in, decline_warning
 from fluffle.monitor.notebook_display import NotebookBlock, in_notebook
 from fluffle.monitor.participation_warnings import participation_rows
 from fluffle.monitor.stall_diagnosis import rejected_text
-from fluffle.monitor.throughput import Pace, ends_by_time, expected_end
+from fluffle.monitor.throughput import ThroughputMeter, ends_by_time, expected_end
 from fluffle.schemas.experiment import ExperimentTable
 from fluffle.schemas.messages import VALIDATION
 from fluffle.schemas.metrics.client_spread import CLIENT, GLOBAL, OF_SITES, PERSONAL
@@ -82,18 +82,18 @@ class Display:
             self.console = Console(file=own, highlight=False)
             self._live = Live(console=self.console, refresh_per_second=5, transient=True)
             self._is_live = self.console.is_terminal
-        self._pace = Pace()
+        self._pace = ThroughputMeter()
         self._last_line = -_LINE_EVERY_S
         self._fetched = ""
 
     def __enter__(self) -> Display:
-        form = self._until_exit.enter_context(logs.written_by(self.line))
+        form = self._until_exit.enter_context(logs.redirect_logs(self.line))
         self._until_exit.enter_context(
-            logs.silenced(progress_log.log)
+            logs.silence_logger(progress_log.log)
         )  # the display shows the progress itself
         if self._is_live and not self._quiet and form == "text":
             self._live.start()
-        self._until_exit.enter_context(before_breakpoints(self._fall_silent))
+        self._until_exit.enter_context(before_breakpoints(self._stop_progress))
         return self
 
     def __exit__(self, *exc: object) -> None:
@@ -105,7 +105,7 @@ class Display:
         if self._live.is_started:
             self._live.stop()
 
-    def _fall_silent(self) -> None:
+    def _stop_progress(self) -> None:
         """Show no more progress, which would draw over a debugger's prompt."""
         self._quiet = True
         self.rest()
@@ -175,7 +175,7 @@ class Display:
             return []
         best_by = experiment.experiment.best_by
         newest = now.evaluations.newest
-        measured = readable(newest.metrics, best_by) if newest else []
+        measured = metric_rows(newest.metrics, best_by) if newest else []
         if experiment.keeps_models:
             measured = [(f"global model's {name}", value) for name, value in measured]
         buffered = now.buffer.size
@@ -210,11 +210,11 @@ def print_summary(console: Console, summary: dict[str, Any], folder: Path) -> No
     peak = summary.get("peak_rss_mb")  # only the process that worked on the run has measured it
     kept = summary.get("kept_updates")
     rows = [
-        ("status", with_detail(summary)),
+        ("status", status_text(summary)),
         ("versions", str(summary["versions"])),
         ("updates", f"{summary['updates_counted']} counted, {lost}"),
         *participation_rows(summary),
-        *(readable(summary["metrics"], summary.get("best_by")) or [("evaluation", "–")]),
+        *(metric_rows(summary["metrics"], summary.get("best_by")) or [("evaluation", "–")]),
         ("measured on", _LACKING if _lacks_own_models(summary) else None),
         ("measured on", _at_sites(summary) if summary.get("measured_on") == OF_SITES else None),
         ("warning", decline_warning(decline_in(summary), folder)),
@@ -227,8 +227,8 @@ def print_summary(console: Console, summary: dict[str, Any], folder: Path) -> No
         *_privacy(summary.get("privacy")),
         ("kept updates", f"{kept} updates, {human_bytes(summary['kept_bytes'])}" if kept else None),
         ("run folder", str(folder)),
-        ("model", str(saved_model(folder) or to_paste("export", folder))),
-        ("report", to_paste("report", folder)),
+        ("model", str(saved_model(folder) or shell_command("export", folder))),
+        ("report", shell_command("report", folder)),
     ]
     print_in_two_columns(console, rows)
 
@@ -238,7 +238,7 @@ def _lacks_own_models(summary: Mapping[str, Any]) -> bool:
     return bool(summary.get("keeps_weights") and summary["metrics"] and not summary["personal"])
 
 
-def with_detail(found: Mapping[str, Any]) -> str:
+def status_text(found: Mapping[str, Any]) -> str:
     """Returns the status of a run, and the reason for its end if there is one."""
     return f"{found['status']} ({found['detail']})" if found["detail"] else str(found["status"])
 
@@ -261,7 +261,7 @@ def _at_sites(summary: Mapping[str, Any]) -> str:
     return _AT_SITES + (", but auc is that of all examples" if "auc" in summary["metrics"] else "")
 
 
-def readable(metrics: Mapping[str, float], best_by: str | None = None) -> list[tuple[str, str]]:
+def metric_rows(metrics: Mapping[str, float], best_by: str | None = None) -> list[tuple[str, str]]:
     """Returns the metrics of an evaluation in the order in which they are shown: first those on
     test examples, then those on validation examples.
 

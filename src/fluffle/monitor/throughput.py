@@ -38,7 +38,7 @@ def ends_by_time(table: ExperimentTable, version: int, elapsed_s: float) -> bool
     return limit is not None and elapsed_s / (60 * limit) >= version / table.versions
 
 
-class Pace:
+class ThroughputMeter:
     """Measures from version to version, because a version may take a moment or hours."""
 
     def __init__(self) -> None:

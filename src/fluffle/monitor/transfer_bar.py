@@ -10,11 +10,11 @@ from rich.live import Live
 from rich.progress_bar import ProgressBar
 from rich.table import Table
 
-from fluffle.schemas.wire.transfer_progress import Progress
+from fluffle.schemas.wire.transfer_progress import TransferProgress
 
 
 @contextmanager
-def transfer_bar(progress: Callable[[], Progress | None]) -> Iterator[None]:
+def transfer_bar(progress: Callable[[], TransferProgress | None]) -> Iterator[None]:
     """Inside this context, a terminal shows each transfer. Other outputs stay as they are."""
     console = Console(highlight=False, soft_wrap=True)
     if not console.is_interactive:

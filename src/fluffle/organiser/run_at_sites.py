@@ -12,11 +12,11 @@ from fluffle.aggregator.service import AggregatorService
 from fluffle.aggregator.strategies.divergence_warnings import warn_if_unstable
 from fluffle.aggregator.strategies.registry import make_strategy
 from fluffle.base.memory import peak_memory
-from fluffle.base.signals import stopping
+from fluffle.base.signals import stop_on_signal
 from fluffle.base.sizes import MB
 from fluffle.broker.admin.consumer_timeout import warn_if_too_short
 from fluffle.broker.rabbitmq.broker import RabbitMQBroker
-from fluffle.config.device_files import check_travels
+from fluffle.config.device_files import check_table_sizes
 from fluffle.helper.service import check_helper_key
 from fluffle.monitor.participation_warnings import participation_warnings
 from fluffle.organiser.statistics.standardisation import with_scales
@@ -36,7 +36,7 @@ def check_can_lead(run: RunContext) -> None:
     make_strategy(experiment, run.code, is_earlier=last_stage(run.folder).data.read_as is not None)
     transforms.check(experiment.update or (), run.code)
     check_name(experiment.task.name)
-    check_travels(experiment)
+    check_table_sizes(experiment)
     check_helper_key(experiment)
     check_folder(run.folder)
     warn_if_unstable(experiment, experiment.in_flight)
@@ -79,6 +79,6 @@ class Federation:
         with closing(broker.aggregator(run.folder)) as port:
             warn_if_too_short(run.experiment, port)
             service = AggregatorService(self.prepared(run), port)
-            with stopping(service.stop):
+            with stop_on_signal(service.stop):
                 service.run()
         return summary_of(service)

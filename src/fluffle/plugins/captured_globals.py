@@ -19,19 +19,19 @@ from types import CodeType, FunctionType, SimpleNamespace
 from fluffle.base.errors import UserError
 from fluffle.plugins import user_code
 from fluffle.plugins.code_files import is_installed
-from fluffle.plugins.normalised_code import plain
+from fluffle.plugins.normalised_code import normalise_code
 
 #: A longer tuple holds data, not settings.
 _LONGEST = 100
 _STORES = ("STORE_GLOBAL", "STORE_DEREF", "STORE_ATTR")
 
 
-def surroundings_of(names: Iterable[str]) -> dict[str, str]:
+def hash_used_globals(names: Iterable[str]) -> dict[str, str]:
     """Returns a hash for each name that these classes use, if this process has defined them."""
     waiting: list[tuple[str, object]] = []
     for name in names:
         with suppress(UserError):  # another process has defined the class
-            if kind := user_code.registered(name, "class"):
+            if kind := user_code.find_local_class(name, "class"):
                 waiting += _members(kind)
     hashes = {}
     visited = set()
@@ -84,7 +84,7 @@ def _members(kind: type) -> Iterator[tuple[str, object]]:
 
 def _named_in(name: str, function: FunctionType) -> Iterator[tuple[str, object]]:
     with suppress(Exception):  # a function may have no text, or its file may have changed
-        yield name, plain(inspect.getsource(function).encode())
+        yield name, normalise_code(inspect.getsource(function).encode())
     yield f"the defaults of {name}", function.__defaults__
     steps = [*_instructions(function.__code__)]
     read = {step.argval for step in steps if step.opname == "LOAD_GLOBAL"}

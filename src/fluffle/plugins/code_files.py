@@ -19,7 +19,7 @@ from importlib.machinery import PathFinder
 from pathlib import Path
 
 from fluffle.base.errors import UserError
-from fluffle.base.syntax import parsing
+from fluffle.base.syntax import safe_parsing
 from fluffle.plugins import user_code
 
 #: The bytes of files, by their paths in the experiment's folder, such as ``layers/attention.py``.
@@ -37,11 +37,11 @@ def files_of(names: Iterable[str], folder: Path, own_first: bool = False) -> Cod
     files: CodeFiles = {}
     for name in filter(user_code.is_custom, names):
         try:
-            defined_here = user_code.registered(name, "class")
+            defined_here = user_code.find_local_class(name, "class")
         except UserError:  # another process has defined the class
             continue
         if defined_here is None:
-            path, _ = user_code.place_of(name, folder)
+            path, _ = user_code.locate_class(name, folder)
             files |= _with_imports(path, folder.resolve(), user_code.bytes_of, own_first)
         else:
             files |= _files_of_class(defined_here)
@@ -114,7 +114,7 @@ def _source_of(kind: type) -> str:
     """Returns a class's source text. Python does not know this text for a class in a notebook, but
     it knows the text of the class's functions.
     """
-    with suppress(OSError, TypeError), parsing():
+    with suppress(OSError, TypeError), safe_parsing():
         return inspect.getsource(kind)
     texts = []
     for member in vars(kind).values():
@@ -159,7 +159,7 @@ def _imported(content: bytes, path: Path, roots: Sequence[Path], own_first: bool
 def _imports_in(content: bytes) -> Sequence[tuple[str, int]]:
     """Returns the names that a file imports, each with its number of leading dots."""
     try:
-        with parsing():
+        with safe_parsing():
             tree = ast.parse(content)
     except (SyntaxError, ValueError):  # loading the file reports the error
         return []

@@ -17,7 +17,7 @@ _DESCRIPTION = "\n# mixed_precision: "
 
 
 @lru_cache(maxsize=256)  # each start of a run asks several times
-def plain(content: bytes) -> bytes:
+def normalise_code(content: bytes) -> bytes:
     """Returns the same bytes for two files that differ only in these things. A file that Python
     cannot read stays as it is.
     """
@@ -30,9 +30,9 @@ def plain(content: bytes) -> bytes:
         return content
 
 
-def plain_files(files: Mapping[str, bytes]) -> dict[str, bytes]:
-    """Returns ``plain`` of each file."""
-    return {name: plain(content) for name, content in files.items()}
+def normalise_files(files: Mapping[str, bytes]) -> dict[str, bytes]:
+    """Returns ``normalise_code`` of each file."""
+    return {name: normalise_code(content) for name, content in files.items()}
 
 
 def _without_comments(code: str) -> str:

@@ -19,9 +19,9 @@ from importlib.metadata import EntryPoint, entry_points
 from pathlib import Path
 from typing import Any, Literal, TypeVar
 
-from fluffle.base.errors import UserError, contained, nearest
+from fluffle.base.errors import UserError, closest_name, reraise_if_fatal
 from fluffle.plugins import OWN, user_code
-from fluffle.plugins.user_code import HERE, explain, is_custom, load_module, place_of
+from fluffle.plugins.user_code import HERE, explain, is_custom, load_module, locate_class
 
 T = TypeVar("T")
 
@@ -29,13 +29,13 @@ T = TypeVar("T")
 FOLDER = "FLUFFLE_TASK"
 
 
-def usual_code() -> Path:
+def default_code_folder() -> Path:
     """Returns the usual folder of an experiment's code: ``FLUFFLE_TASK``, or the current one."""
     return Path(os.environ.get(FOLDER, ""))
 
 
 @contextmanager
-def restored(variable: str) -> Iterator[None]:
+def preserve_env_var(variable: str) -> Iterator[None]:
     """At the end of this context, the environment variable gets back its earlier value."""
     before = os.environ.get(variable)
     try:
@@ -91,7 +91,7 @@ class Registry:
         """
         if is_custom(name) or name in (known := self.names()):
             return
-        close = nearest(name, known)
+        close = closest_name(name, known)
         raise ValueError(
             f"{key} = {name!r} is unknown: choose one of {', '.join(known)}, or a file, such as "
             "my_file.py:MyClass" + (f"; did you mean {close}?" if close else "")
@@ -103,7 +103,7 @@ class Registry:
 
         code: the folder of the experiment's files. Default: ``FLUFFLE_TASK``.
         """
-        if (made := user_code.registered(name, self.what)) is not None:
+        if (made := user_code.find_local_class(name, self.what)) is not None:
             return made
         if is_custom(name):
             return self._in_file(name, code)
@@ -115,7 +115,7 @@ class Registry:
         try:
             return found.load()
         except BaseException as error:
-            contained(error)
+            reraise_if_fatal(error)
             said = explain(error, Path(found.value))
             raise UserError(f"{self.noun} {name} cannot be loaded: {said}") from error
 
@@ -140,7 +140,7 @@ class Registry:
         base: the class that ``fluffle`` offers for such plug-ins.
         """
         made = self.load(name, code)
-        with blamed(f"cannot make {self.noun} {name}", made):
+        with explain_plugin_errors(f"cannot make {self.noun} {name}", made):
             one = made(**(parameters or {}))
         missing = [method for method in self.methods if not callable(getattr(one, method, None))]
         if missing:
@@ -163,7 +163,7 @@ class Registry:
                 f"network: {give}set {FOLDER} to the folder that contains the file"
             )
         root = Path(folder).resolve()
-        path, wanted = place_of(name, root)
+        path, wanted = locate_class(name, root)
         fits = {
             "beside": path.parent == root and "/" not in name,
             "below": path.is_relative_to(root),
@@ -187,17 +187,17 @@ def source_of(name: str) -> tuple[str, str]:
     return made, {HERE: "this process", "": "the installed package"}.get(file, file)
 
 
-def guarded(what: str, made: Any, action: Callable[[], T]) -> T:
+def call_plugin(what: str, made: Any, action: Callable[[], T]) -> T:
     """Calls ``action`` and returns its result. ``action`` uses a user's class, or an object of this
     class. An error in this class becomes a UserError that names the line in the class's file.
     """
-    with blamed(f"the {what} failed", made):
+    with explain_plugin_errors(f"the {what} failed", made):
         return action()
 
 
 @contextmanager
-def blamed(problem: str, made: Any) -> Iterator[None]:
-    """Like ``guarded``, for a block. The text of the error begins with ``problem``."""
+def explain_plugin_errors(problem: str, made: Any) -> Iterator[None]:
+    """Like ``call_plugin``, for a block. The text of the error begins with ``problem``."""
     try:
         yield
     except UserError:
@@ -213,7 +213,7 @@ def error_line(error: BaseException, made: Any) -> str:
     ``SystemExit`` counts as an error, too. Raises: KeyboardInterrupt after Ctrl-C.
     """
     kind = made if inspect.isclass(made) else type(made)
-    return explain(contained(error), user_code.file_of(kind))
+    return explain(reraise_if_fatal(error), user_code.file_of(kind))
 
 
 @cache

@@ -8,8 +8,8 @@ from __future__ import annotations
 from pathlib import Path, PurePosixPath
 
 from fluffle.plugins.code_files import CodeFiles, code_sha256, files_of
-from fluffle.plugins.normalised_code import plain_files
-from fluffle.plugins.user_code import HERE, is_custom, place_of
+from fluffle.plugins.normalised_code import normalise_files
+from fluffle.plugins.user_code import HERE, is_custom, locate_class
 
 
 def is_in_file(name: str) -> bool:
@@ -37,11 +37,11 @@ def task_files(name: str, file: Path, own_first: bool = False) -> CodeFiles:
 
 def task_sha256(name: str, code: Path, own_first: bool = False) -> str:
     """Returns the hash of an experiment's task; "" if its file is not in the folder ``code``."""
-    files = task_files(name, place_of(name, code)[0], own_first)
+    files = task_files(name, locate_class(name, code)[0], own_first)
     return code_sha256(files) if files else ""
 
 
 def plain_task_sha256(name: str, code: Path) -> str:
     """As ``task_sha256``, but comments and line ends do not change this hash."""
-    files = task_files(name, place_of(name, code)[0])
-    return code_sha256(plain_files(files)) if files else ""
+    files = task_files(name, locate_class(name, code)[0])
+    return code_sha256(normalise_files(files)) if files else ""

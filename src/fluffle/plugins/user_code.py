@@ -28,7 +28,7 @@ from importlib.machinery import ModuleSpec
 from pathlib import Path
 from types import ModuleType
 
-from fluffle.base.errors import UserError, causes_of, contained, describe
+from fluffle.base.errors import UserError, causes_of, describe, reraise_if_fatal
 from fluffle.base.user_frames import OWN_MODULE
 from fluffle.plugins.earlier import import_hint
 
@@ -48,7 +48,7 @@ _FILES = "FLUFFLE_OWN_FILES"
 __path__: list[str] = []
 
 
-def give(made: type) -> str:
+def register_local_class(made: type) -> str:
     """Register a class that was defined in this process, for example in a notebook. Returns the
     name by which an experiment can refer to the class.
 
@@ -75,9 +75,9 @@ def earlier_class() -> type | None:
     return _earlier.get()
 
 
-def registered(name: str, what: str) -> type | None:
-    """Returns the class that ``give`` has registered under this name, or None if the name is not
-    from ``give``.
+def find_local_class(name: str, what: str) -> type | None:
+    """Returns the class that ``register_local_class`` has registered under this name, or None if
+    the name is not from ``register_local_class``.
 
     what: the kind of plug-in, such as "strategy", for the error's text. Raises: UserError if
     another process registered the class.
@@ -100,13 +100,13 @@ def is_custom(name: str) -> bool:
     return _NAME.fullmatch(name) is not None
 
 
-def with_folder(place: str | Path) -> tuple[str, Path] | None:
+def split_folder(place: str | Path) -> tuple[str, Path] | None:
     """Split ``tasks/mine.py:Mine`` into ``mine.py:Mine`` and its folder; None for other texts."""
     place = Path(place)
     return (place.name, place.parent) if is_custom(place.name) and not place.exists() else None
 
 
-def place_of(name: str, folder: Path) -> tuple[Path, str]:
+def locate_class(name: str, folder: Path) -> tuple[Path, str]:
     """Returns the file and the class that a name refers to. Relative paths begin at ``folder``."""
     file, _, found = name.rpartition(":")
     return (folder / (file if file.endswith(".py") else f"{file}.py")).resolve(), found
@@ -236,7 +236,7 @@ def load_module(path: Path) -> ModuleType:
         spec.loader.exec_module(module)
     except BaseException as error:
         del sys.modules[name]
-        contained(error)
+        reraise_if_fatal(error)
         raise UserError(f"{path} cannot be loaded: {explain(error, path)}") from error
     return module
 

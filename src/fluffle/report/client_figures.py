@@ -31,7 +31,7 @@ def response_times(runs: list[RunData]) -> Figure:
     """Plots response times as heat maps: base versions on x, clients from fast to slow on y."""
     shown = [run for run in runs if len(run.updates.client)]
     if not shown:
-        raise style.Empty("no update has arrived yet")
+        raise style.EmptyFigure("no update has arrived yet")
     maps = [_cells(run) for run in shown]
     values = np.concatenate([cells[np.isfinite(cells)] for cells, _ in maps])
     low = float(values.min())
@@ -81,7 +81,7 @@ def participation(runs: list[RunData]) -> Figure:
     """Plots the counted updates per client (mean = 1) for ten groups, from fast to slow clients."""
     shares = [_participation(run) for run in runs]
     if not any(len(share) > 1 for share, _ in shares):
-        raise style.Empty("fewer than two clients have a counted update")
+        raise style.EmptyFigure("fewer than two clients have a counted update")
     figure = Figure(figsize=(style.COLUMN, 2.1), layout="constrained")
     axes = figure.subplots()
     width = 0.8 / len(runs)
@@ -92,7 +92,7 @@ def participation(runs: list[RunData]) -> Figure:
         else:
             places += (index - (len(runs) - 1) / 2) * width
             axes.bar(places, share, width * 0.92, **style.bar(index))
-    handles = list(axes.containers) or style.samples(len(runs))
+    handles = list(axes.containers) or style.legend_handles(len(runs))
     axes.axhline(1, color=style.INK, linewidth=1, linestyle=(0, (4, 2)))
     axes.set_xticks(range(1, _GROUPS + 1))
     axes.grid(axis="x", visible=False)
@@ -110,12 +110,12 @@ def timeline(runs: list[RunData]) -> Figure:
     """Plots the turns of clients over time, with a panel for each run that has events."""
     shown = [(run, run.turns) for run in runs if run.turns is not None and len(run.turns.client)]
     if not shown:
-        raise style.Empty(
+        raise style.EmptyFigure(
             "this figure needs events.jsonl, which Fluffle writes only under the virtual clock"
         )
     shown = [(run, turns) for run, turns in shown if turns.end_s.max() > 0]
     if not shown:
-        raise style.Empty(
+        raise style.EmptyFigure(
             "all turns took 0 s. To simulate slow devices, set devices.preset or other keys of "
             "[devices]"
         )

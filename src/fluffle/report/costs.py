@@ -42,7 +42,7 @@ def worker_hours(run: RunData, until_s: Floats) -> Floats:
     return total / 3600
 
 
-def spent(run: RunData, version: int) -> Costs:
+def cost_at_version(run: RunData, version: int) -> Costs:
     """Returns what the run had cost when this version was made. Version -1 is the last one."""
     made_s = run.versions.made_s[version]
     hours = float(worker_hours(run, np.array([made_s]))[0])
@@ -56,7 +56,7 @@ def spent(run: RunData, version: int) -> Costs:
     )
 
 
-def reached(run: RunData, target: float) -> int | None:
+def version_at_target(run: RunData, target: float) -> int | None:
     """Returns the first evaluated version with at least this accuracy; None if there is none."""
     return run.result.reached(target)
 

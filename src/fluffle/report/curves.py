@@ -27,7 +27,7 @@ from fluffle.report.costs import common_currency, target_of, worker_hours
 from fluffle.report.run_data import Floats, RunData
 from fluffle.report.series import Series, are_groups, repeats_of, series_of
 from fluffle.results.baselines import ALONE, FEDERATED, POOLED
-from fluffle.results.result_scope import are_alike, meaning_of
+from fluffle.results.result_scope import are_comparable, meaning_of
 from fluffle.schemas import UserError
 from fluffle.schemas.messages import VALIDATION
 from fluffle.schemas.metrics.client_spread import CLIENT, GLOBAL, MEASURES, OF_GLOBAL, PERSONAL
@@ -96,7 +96,7 @@ def progress(runs: list[RunData], by: str) -> Figure:
     """Plots all metrics by time or another of ``AXES``, with a panel for each. Raises: Empty."""
     found = curves_in(runs)[:_PANELS]
     if not found:
-        raise style.Empty(
+        raise style.EmptyFigure(
             "no version has been evaluated yet: evaluation.every_updates sets how often Fluffle "
             "evaluates"
         )
@@ -106,7 +106,7 @@ def progress(runs: list[RunData], by: str) -> Figure:
 def by_client(runs: list[RunData]) -> Figure:
     """Plots how the accuracy differs between clients. Raises: Empty."""
     if not any(run.evaluations.count(name) for run in runs for name in _BY_CLIENT):
-        raise style.Empty("")
+        raise style.EmptyFigure("")
     return _figure(runs, [*_BY_CLIENT], *by_updates(runs))
 
 
@@ -132,7 +132,7 @@ def metric_label(name: str) -> str:
 
 def marked_labels(series: Sequence[Series]) -> list[str]:
     """Returns the labels. If metrics describe different things, each label says which."""
-    if are_alike(one.first.measured_on for one in series):
+    if are_comparable(one.first.measured_on for one in series):
         return [one.label for one in series]
     return [f"{one.label} ({one.first.measured_on})" for one in series]
 
@@ -220,7 +220,7 @@ def _figure(runs: list[RunData], names: list[str], x_of: X, x_label: str) -> Fig
             if len(x) < 2:
                 drawn.append(_draw_ends(axes, *ends(one, x_of, name), by, index))
                 continue
-            at = style.marked(index, len(series), len(x))
+            at = style.marker_positions(index, len(series), len(x))
             axes.plot(x, mean * by, markevery=at, **style.marker(index), **style.line(index))
             if len(one.runs) > 1 and len(series) > _BANDS:
                 look = {"fmt": "none", "elinewidth": 0.9, "capsize": 1.5, "capthick": 0.9}
@@ -248,10 +248,10 @@ def _figure(runs: list[RunData], names: list[str], x_of: X, x_label: str) -> Fig
             _mark(axes, target)
         _scale(axes, name, np.concatenate(drawn))
     panels[-1].set_xlabel(x_label)
-    handles = style.samples(len(shown))
+    handles = style.legend_handles(len(shown))
     if kinds := [*dict.fromkeys(level.kind for name in names for level in levels(series, name))]:
         shown = [*(shown or [FEDERATED]), *kinds]
-        handles = style.samples(len(series))
+        handles = style.legend_handles(len(series))
         handles += [Line2D([], [], color=style.MUTED, **_look_of(kind)) for kind in kinds]
     if shown:
         style.legend_above(figure, shown, handles)

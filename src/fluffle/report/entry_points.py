@@ -7,9 +7,9 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from fluffle.base.errors import needs
+from fluffle.base.errors import requires_extra
 from fluffle.base.logs import warn
-from fluffle.results.result_scope import doubts_about
+from fluffle.results.result_scope import comparison_caveats
 from fluffle.schemas import UserError
 
 if TYPE_CHECKING:
@@ -25,12 +25,12 @@ def plot(folders: Sequence[Path], metric: str | None, by: str) -> Figure:
     """Returns a figure with a metric of these runs as curves."""
     if by not in BY:
         raise UserError(f"by={by!r}: choose {', '.join(BY)}")
-    with needs("report", "Figures need {}"):
+    with requires_extra("report", "Figures need {}"):
         from fluffle.report.curves import one_metric
         from fluffle.report.run_data import read_runs
         from fluffle.report.significance_tests import curve_of, main_curve
     runs = read_runs(folders)
-    for doubt in doubts_about({run.folder: run.result for run in runs}, needs_curves=True):
+    for doubt in comparison_caveats({run.folder: run.result for run in runs}, needs_curves=True):
         warn(_log, "%s", doubt)
     return one_metric(runs, curve_of(runs, metric) if metric else main_curve(runs), by)
 
@@ -40,7 +40,7 @@ def report(
     names: Sequence[str] = (),
 ) -> Path:  # fmt: skip
     """Write the report and its figures; returns the page's path."""
-    with needs("report", "Figures need {}"):
+    with requires_extra("report", "Figures need {}"):
         from fluffle.report.page import write_report
     place = out or folders[0] / "report"
     return write_report(folders, place, target=target, price=price, names=names)

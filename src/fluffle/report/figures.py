@@ -1,4 +1,4 @@
-"""The figures. Each function draws runs with Matplotlib, or raises ``Empty`` with a reason."""
+"""Each function draws runs with Matplotlib, or raises ``EmptyFigure`` with a reason."""
 
 from __future__ import annotations
 
@@ -23,14 +23,14 @@ from fluffle.report.style import (
     INK,
     PLAIN,
     WIDTH,
-    Empty,
+    EmptyFigure,
     bar,
     colour,
     legend_above,
+    legend_handles,
     line,
-    marked,
     marker,
-    samples,
+    marker_positions,
 )
 
 #: The figure of lost turns shows at most this many reasons. The less frequent reasons are added up.
@@ -61,7 +61,7 @@ def staleness(runs: list[RunData]) -> Figure:
     """Plots, for each staleness, its share of the counted updates."""
     counted = [run.updates.staleness[run.updates.version > 0] for run in runs]
     if not any(map(len, counted)):
-        raise Empty("no update has been counted yet")
+        raise EmptyFigure("no update has been counted yet")
     most = max(int(values.max(initial=0)) for values in counted)
     edges = np.arange(0, most + 2, max(1, -(-most // _BARS))) - 0.5
     edges = np.append(edges, edges[-1] + edges[1] - edges[0]) if edges[-1] < most else edges
@@ -73,7 +73,7 @@ def staleness(runs: list[RunData]) -> Figure:
         if len(runs) <= _FILLED:
             axes.stairs(shares, edges, fill=True, color=colour(index), alpha=0.25)
         axes.stairs(shares, edges, linewidth=1.5, **line(index))
-        at = marked(index, len(runs), len(shares))
+        at = marker_positions(index, len(runs), len(shares))
         middles = (edges[:-1] + edges[1:]) / 2
         axes.plot(middles[at], shares[at], color=colour(index), linestyle="", **marker(index))
         mean = values.mean() if len(values) else 0
@@ -83,7 +83,7 @@ def staleness(runs: list[RunData]) -> Figure:
     axes.set_xlim(-0.5, max(edges[-1], 3.5))
     axes.set_ylim(bottom=0)
     axes.xaxis.set_major_locator(MaxNLocator(integer=True))
-    legend_above(figure, labels, samples(len(runs)), columns=1)
+    legend_above(figure, labels, legend_handles(len(runs)), columns=1)
     return figure
 
 
@@ -91,9 +91,9 @@ def confusion(runs: list[RunData]) -> Figure:
     """Plots the classes that were predicted for each true class, with a panel for each run."""
     matrices = [(run.label, run.confusion) for run in runs if run.confusion is not None]
     if not any(np.isfinite(run.evaluations.decisive).any() for run in runs):
-        raise Empty("")  # the runs do not measure an accuracy
+        raise EmptyFigure("")  # the runs do not measure an accuracy
     if not matrices:
-        raise Empty(
+        raise EmptyFigure(
             "there is no confusion.json. To create this file, run fluffle export DIR on a machine "
             "with TensorFlow"
         )
@@ -132,11 +132,11 @@ def privacy(runs: list[RunData]) -> Figure:
     """Plots epsilon as a curve over the number of counted updates."""
     private = [(index, run) for index, run in enumerate(runs) if len(run.epsilon)]
     if not private:
-        raise Empty  # most runs have no [privacy], so the page does not mention it
+        raise EmptyFigure  # most runs have no [privacy], so the page does not mention it
     figure = Figure(figsize=(COLUMN, 2.1), layout="constrained")
     axes = figure.subplots()
     for index, run in private:
-        at = marked(index, len(runs), len(run.epsilon))
+        at = marker_positions(index, len(runs), len(run.epsilon))
         look = marker(index) | line(index)
         axes.step(run.versions.updates, run.epsilon, where="post", markevery=at, **look)
     axes.set_xlabel("updates counted")
@@ -155,7 +155,7 @@ def losses(runs: list[RunData]) -> Figure:
     tables = [_lost(run) for run in runs]
     kinds = [kind for kind, _ in sum(tables, Counter()).most_common()]
     if not kinds:
-        raise Empty("there was no dropout, no rejected message and no failure")
+        raise EmptyFigure("there was no dropout, no rejected message and no failure")
     if rare := kinds[_KINDS:]:
         kinds[_KINDS:] = ["other reasons"]
         for table in tables:

@@ -13,7 +13,7 @@ from matplotlib.figure import Figure
 from matplotlib.ft2font import FT2Font
 from matplotlib.text import Text
 
-from fluffle.base.logs import WarnOnce, silenced
+from fluffle.base.logs import WarnOnce, silence_logger
 
 _log = logging.getLogger(__name__)
 _warn = WarnOnce(_log)
@@ -47,7 +47,7 @@ def choose_fonts(figure: Figure) -> None:
 def without_glyph_warnings() -> Iterator[None]:
     """Matplotlib warns for each missing character, each time that it measures or draws it."""
     # It also warns if a font has no bold letters.
-    with warnings.catch_warnings(), silenced(logging.getLogger(font_manager.__name__)):
+    with warnings.catch_warnings(), silence_logger(logging.getLogger(font_manager.__name__)):
         warnings.filterwarnings("ignore", r"Glyph \d+ .* missing from")
         yield
 

@@ -12,7 +12,7 @@ import matplotlib as mpl
 from jinja2 import Environment, PackageLoader, StrictUndefined
 from markupsafe import Markup
 
-from fluffle.base.output_files import may_fill, trying_to
+from fluffle.base.output_files import check_output_folder, explain_os_errors
 from fluffle.monitor.site_table import site_table
 from fluffle.organiser.study_table.columns_and_caption import table_of
 from fluffle.organiser.study_table.model_selection import FINDINGS, choices_among
@@ -25,15 +25,15 @@ from fluffle.report.run_data import RunData, read_runs
 from fluffle.report.series import (
     Series,
     are_groups,
-    renamed,
+    merge_seeds,
+    rename_runs,
     repeats_of,
     series_of,
-    together,
 )
 from fluffle.report.study_figures import figures_of, save_study_figures
-from fluffle.report.style import RC, Empty, inline, save
-from fluffle.results.code_variants import doubt_about_tests
-from fluffle.results.result_scope import doubts_about
+from fluffle.report.style import RC, EmptyFigure, inline, save
+from fluffle.results.code_variants import differing_tests_warning
+from fluffle.results.result_scope import comparison_caveats
 from fluffle.schemas import UserError
 from fluffle.schemas.experiment import CostTable
 from fluffle.tabular.html import as_html
@@ -64,14 +64,14 @@ def write_report(
     target: an accuracy in (0, 1]. price: the price of a worker-hour. Default: the experiments'
     values. names: a name for each series. Default: the sweep's names, or the settings that differ.
     """
-    runs = [_with(run, target, price) for run in read_runs(folders)]
+    runs = [_with_target_and_price(run, target, price) for run in read_runs(folders)]
     if names:
-        runs = renamed(runs, names)
+        runs = rename_runs(runs, names)
     studies = _studies(runs)
     drawn = [one.name for one in PICTURES] + [n for one in studies for n in figures_of(one)]
     figures = [f"{name}.{kind}" for name in drawn for kind in ("svg", "pdf")]
-    may_fill(out, [*figures, INTERACTIVE], PAGE, _OURS)
-    with trying_to(f"write the report to {out}"):
+    check_output_folder(out, [*figures, INTERACTIVE], PAGE, _OURS)
+    with explain_os_errors(f"write the report to {out}"):
         out.mkdir(parents=True, exist_ok=True)
         page = out / PAGE
         if not page.exists():  # marks the folder as a report's, even if this process is interrupted
@@ -104,7 +104,7 @@ def _study_part(result: StudyResult, out: Path) -> dict[str, object]:
     }
 
 
-def _with(run: RunData, target: float | None, price: float | None) -> RunData:
+def _with_target_and_price(run: RunData, target: float | None, price: float | None) -> RunData:
     """Returns the run with a new target accuracy and a new price, if they are given."""
     tables: dict[str, object] = {}
     if target is not None:
@@ -128,7 +128,7 @@ def _draw(runs: list[RunData], out: Path) -> tuple[list[Section], list[str]]:
     firsts = [replace(one.first, label=one.label) for one in series]
     drawn = {
         "all": runs,
-        "together": [together(one) for one in series],
+        "together": [merge_seeds(one) for one in series],
         "first": firsts,
         "panels": firsts[:_PANELS],
     }
@@ -136,7 +136,7 @@ def _draw(runs: list[RunData], out: Path) -> tuple[list[Section], list[str]]:
         try:
             with mpl.rc_context(RC):
                 figure = picture.draw(drawn[picture.of])
-        except Empty as why:
+        except EmptyFigure as why:
             left_out += [f"{picture.title}: {why}."] if str(why) else []
             for path in (out / f"{picture.name}.svg", out / f"{picture.name}.pdf"):
                 path.unlink(missing_ok=True)  # from an earlier report
@@ -196,10 +196,10 @@ def _render(
     labels = [one.label for one in series_of(runs)]
     warnings = [(run.label, run.warning) for run in runs if run.warning]
     warnings += [(run.label, str(run.sizes.small)) for run in runs if run.sizes and run.sizes.small]
-    if doubt := doubt_about_tests({run.folder: run.experiment for run in runs}):
+    if doubt := differing_tests_warning({run.folder: run.experiment for run in runs}):
         warnings.append(("Test examples", doubt))
     results = {run.folder: run.result for run in runs}
-    warnings += [("Comparison", doubt) for doubt in doubts_about(results, needs_curves=True)]
+    warnings += [("Comparison", doubt) for doubt in comparison_caveats(results, needs_curves=True)]
     # A sweep would repeat its sites for every run, below their one table.
     by_site = [] if studies and len(runs) > 1 else runs
     return environment.get_template("page.html.j2").render(

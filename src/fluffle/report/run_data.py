@@ -14,23 +14,23 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from fluffle.aggregator.ledger.corruption_checks import of_each
+from fluffle.aggregator.ledger.corruption_checks import read_each_run
 from fluffle.aggregator.ledger.facts import totals
 from fluffle.aggregator.ledger.facts.epsilon import epsilons, privacy_of
 from fluffle.aggregator.ledger.facts.history import training_metrics
-from fluffle.aggregator.ledger.facts.personal_models import personal
+from fluffle.aggregator.ledger.facts.personal_models import summarise_own_models
 from fluffle.aggregator.ledger.facts.quality_decline import decline_of
 from fluffle.aggregator.ledger.facts.sites import Site
 from fluffle.aggregator.ledger.facts.version_sizes import VersionSizes, version_sizes
 from fluffle.aggregator.ledger.reader import LedgerReader
 from fluffle.aggregator.ledger.site_results import SiteResult
-from fluffle.aggregator.ledger.view import facts, opened, updates
+from fluffle.aggregator.ledger.view import open_ledger, read_run_facts, updates
 from fluffle.monitor.decline_warning import decline_warning
 from fluffle.report.setting_names import names_of
 from fluffle.results.baselines import Baselines, baselines_of
 from fluffle.results.code_variants import variants_of
 from fluffle.results.export import CONFUSION
-from fluffle.results.result_scope import BY_CLIENT, Result, are_compared_by_client, result_of
+from fluffle.results.result_scope import BY_CLIENT, ScopedResult, are_compared_by_client, result_of
 from fluffle.schemas import Experiment, UserError
 from fluffle.schemas.messages import VALIDATION
 from fluffle.schemas.metrics.client_spread import CLIENT, GLOBAL, MEASURES
@@ -47,7 +47,7 @@ _REASON = 40
 
 
 @dataclass(frozen=True, eq=False)
-class Versions:
+class VersionArrays:
     """The totals of a run up to each version. Each array has shape (versions + 1,)."""
 
     #: Seconds since the run began, virtual or real.
@@ -59,7 +59,7 @@ class Versions:
 
 
 @dataclass(frozen=True, eq=False)
-class Evaluations:
+class EvaluationArrays:
     """The evaluations of a run, ordered by version."""
 
     version: Ints
@@ -156,9 +156,9 @@ class RunData:
     virtual: bool
     experiment: Experiment
     elapsed_s: float
-    versions: Versions
-    result: Result
-    evaluations: Evaluations
+    versions: VersionArrays
+    result: ScopedResult
+    evaluations: EvaluationArrays
     updates: UpdateArrays
     dropouts: int
     #: The traffic of all clients, by what became of their messages (``sums.traffic``).
@@ -202,11 +202,11 @@ class RunData:
 
 
 def read_runs(folders: Sequence[Path]) -> list[RunData]:
-    """Read the runs in these folders, except for damaged ones (``of_each``)."""
+    """Read the runs in these folders, except for damaged ones (``read_each_run``)."""
     labels = dict(zip(folders, _labels(folders), strict=True))
     names = names_of(folders)
     by_client = are_compared_by_client(folders)
-    runs = of_each(
+    runs = read_each_run(
         folders,
         lambda folder: replace(
             read_run(folder, labels[folder], by_client), name=names.get(folder, "")
@@ -225,8 +225,8 @@ def _described(variant: Mapping[str, str]) -> str:
 
 def read_run(folder: Path, label: str, by_client: bool = False) -> RunData:
     """Read the run in this folder, finished or not."""
-    with opened(folder) as ledger:
-        now = facts(ledger)
+    with open_ledger(folder) as ledger:
+        now = read_run_facts(ledger)
         if now.version < 0:
             raise UserError(f"{folder} has nothing to report yet: the run has no version")
         spent = _epsilons(ledger)
@@ -252,7 +252,7 @@ def read_run(folder: Path, label: str, by_client: bool = False) -> RunData:
             epsilon=np.array([0.0, *(value for _, value in spent)] if spent else [], float),
             privacy=privacy_of(ledger),
             confusion=_confusion(folder / CONFUSION, now.version),
-            personal=personal(ledger, now.own_models) or {},
+            personal=summarise_own_models(ledger, now.own_models) or {},
             turns=_turns(folder / EVENTS, now.elapsed_s),
             warning=decline_warning(decline_of(ledger), folder),
             sizes=version_sizes(ledger),
@@ -270,12 +270,12 @@ def _epsilons(ledger: LedgerReader) -> list[tuple[int, float]]:
         return []
 
 
-def _versions(ledger: LedgerReader) -> Versions:
+def _versions(ledger: LedgerReader) -> VersionArrays:
     _, made_s, updates, sizes = zip(*totals.counted_by_version(ledger), strict=True)
-    return Versions(np.array(made_s, float), np.cumsum(updates), np.cumsum(sizes))
+    return VersionArrays(np.array(made_s, float), np.cumsum(updates), np.cumsum(sizes))
 
 
-def _evaluations(ledger: LedgerReader, result: Result) -> Evaluations:
+def _evaluations(ledger: LedgerReader, result: ScopedResult) -> EvaluationArrays:
     stored = {version: json.loads(text) for version, text, *_ in ledger.evaluations()}
     of_training = training_metrics(ledger)
     by_version = {
@@ -289,7 +289,7 @@ def _evaluations(ledger: LedgerReader, result: Result) -> Evaluations:
     on_request = frozenset(metrics) - {*MEASURES, *others}
     best_by = ledger.best_by
     criterion = None if best_by is None else Criterion.of(best_by)
-    return Evaluations(
+    return EvaluationArrays(
         np.array([*by_version], np.int64), metrics, on_request, criterion, result.target_metric
     )
 

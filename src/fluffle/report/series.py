@@ -14,7 +14,13 @@ from dataclasses import dataclass, replace
 import numpy as np
 
 from fluffle.aggregator.ledger.resume_settings import MAY_CHANGE
-from fluffle.config.differences import comparable, differences, not_defaults, shortened, shown
+from fluffle.config.differences import (
+    differences,
+    format_value,
+    not_defaults,
+    truncate,
+    without_site_scales,
+)
 from fluffle.report.run_data import RunData, UpdateArrays
 from fluffle.report.setting_names import check_names
 from fluffle.schemas.tables.task_and_partition import FOLD
@@ -49,7 +55,7 @@ def series_of(runs: Sequence[RunData]) -> list[Series]:
     """Divides these runs into series. Runs that differ only in their seed are one series."""
     groups: dict[str, list[RunData]] = {}
     for run in runs:
-        groups.setdefault(_but_seed(run), []).append(run)
+        groups.setdefault(_series_key(run), []).append(run)
     seeds = [{*map(_repeat, group)} for group in groups.values()]
     alike = all(len(s) == len(group) for s, group in zip(seeds, groups.values(), strict=True))
     if len(groups) == len(runs) or not alike:  # the same run twice does not count as two seeds
@@ -57,7 +63,7 @@ def series_of(runs: Sequence[RunData]) -> list[Series]:
     return _with_labels([*groups.values()], _labels([group[0] for group in groups.values()]))
 
 
-def renamed(runs: Sequence[RunData], names: Sequence[str]) -> list[RunData]:
+def rename_runs(runs: Sequence[RunData], names: Sequence[str]) -> list[RunData]:
     """Returns the runs with these names, one name for each series.
 
     Raises: UserError if names and series differ in number.
@@ -87,7 +93,7 @@ def are_groups(series: Sequence[Series]) -> bool:
     return any(len(one.runs) > 1 for one in series)
 
 
-def together(series: Series) -> RunData:
+def merge_seeds(series: Series) -> RunData:
     """Returns one run with the updates and losses of all seeds, for figures that count updates."""
     if len(series.runs) == 1:
         return replace(series.first, label=series.label)
@@ -105,14 +111,14 @@ def together(series: Series) -> RunData:
     )
 
 
-def differing(runs: Sequence[RunData]) -> dict[str, list[str]]:
+def differing_settings(runs: Sequence[RunData]) -> dict[str, list[str]]:
     """Returns the settings in which these runs differ, as text. Settings that follow from others
     are left out, and so are default values of keys that only one strategy has.
     """
-    experiments = [comparable(run.experiment) for run in runs]
+    experiments = [without_site_scales(run.experiment) for run in runs]
     chosen = {"experiment.seed"}.union(*map(not_defaults, experiments))
     return {
-        name: [shown(value) for value in values]
+        name: [format_value(value) for value in values]
         for name, values in differences(experiments).items()
         if name in chosen
     }
@@ -129,8 +135,8 @@ def _repeat(run: RunData) -> tuple[int, int]:
     return run.experiment.experiment.seed, run.experiment.task.fold or 0
 
 
-def _but_seed(run: RunData) -> str:
-    document = comparable(run.experiment).model_dump(mode="json")
+def _series_key(run: RunData) -> str:
+    document = without_site_scales(run.experiment).model_dump(mode="json")
     document["task"].pop("fold", None)
     for key in ("seed", "name"):
         del document["experiment"][key]
@@ -141,7 +147,7 @@ def _but_seed(run: RunData) -> str:
 
 def _labels(firsts: Sequence[RunData]) -> list[str]:
     """Returns short labels for experiments: the settings that differ and are not defaults."""
-    found = {name: v for name, v in differing(firsts).items() if name not in _UNNAMED}
+    found = {name: v for name, v in differing_settings(firsts).items() if name not in _UNNAMED}
     order = {name: place for place, name in enumerate(_BARE)}
     names = sorted(found, key=lambda name: order.get(name, len(order)))
     short = Counter(name.rpartition(".")[2] for name in names)
@@ -159,5 +165,5 @@ def _labels(firsts: Sequence[RunData]) -> list[str]:
         labels.append(", ".join(words) or run.experiment.experiment.name)
     if len(set(labels)) < len(labels):  # the runs differ only in a default, or in their length
         labels = [f"{label} ({run.label})" for label, run in zip(labels, firsts, strict=True)]
-    cut = [shortened(label, _LONGEST) for label in labels]
+    cut = [truncate(label, _LONGEST) for label in labels]
     return labels if len(set(cut)) < len(labels) else cut

@@ -43,7 +43,9 @@ def curve_of(runs: Sequence[RunData], metric: str) -> str:
     return held_out if points < 2 and is_known else metric
 
 
-def paired(first: Series, other: Series, metric: str) -> tuple[float, float, float, int] | None:
+def paired_difference(
+    first: Series, other: Series, metric: str
+) -> tuple[float, float, float, int] | None:
     """Returns the mean difference between ``other`` and ``first``, half the width of its 95 %
     confidence interval, p, and the number of common seeds; None without two common seeds.
 

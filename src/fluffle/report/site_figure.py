@@ -19,7 +19,7 @@ def by_site(runs: list[RunData]) -> Figure:
             if any(metric in site.metrics for site in run.sites):
                 return _figure(run, metric, titled=len(runs) > 1)
     has_sites = any(run.sites for run in runs)
-    raise style.Empty("no site's policy shares an accuracy or a loss" if has_sites else "")
+    raise style.EmptyFigure("no site's policy shares an accuracy or a loss" if has_sites else "")
 
 
 def _figure(run: RunData, metric: str, titled: bool) -> Figure:

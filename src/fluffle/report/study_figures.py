@@ -35,7 +35,7 @@ def save_study_figures(result: StudyResult, out: Path) -> Iterator[tuple[str, st
         try:
             with mpl.rc_context(style.RC):
                 figure = draw(result)
-        except style.Empty:
+        except style.EmptyFigure:
             for kind in ("svg", "pdf"):  # of an earlier table
                 (out / f"{name}.{kind}").unlink(missing_ok=True)
         else:
@@ -45,7 +45,7 @@ def save_study_figures(result: StudyResult, out: Path) -> Iterator[tuple[str, st
 def _forest(result: StudyResult) -> Figure:
     lines = result.lines
     if not any(line.estimate for line in lines):
-        raise style.Empty("")
+        raise style.EmptyFigure("")
     figure = Figure(figsize=(style.WIDTH * 0.75, 0.6 + 0.2 * len(lines)), layout="constrained")
     axes = figure.subplots()
     for place, line in enumerate(lines):
@@ -83,7 +83,7 @@ def _calibration(result: StudyResult) -> Figure:
             "The calibration is left out, because all scores are between 0 and 1. It needs "
             "log-odds, and not probabilities, from the model, step() or test_scores()."
         )
-        raise style.Empty("")
+        raise style.EmptyFigure("")
 
     def draw(axes: Axes, scores: BinnedScores, index: int) -> None:
         axes.plot(*scores.calibration(_RISK_GROUPS), **style.line(index), marker="o", markersize=3)
@@ -98,7 +98,7 @@ def _square(
     lines.sort(key=lambda line: (line.kind != "together", not line.is_external))
     del lines[_MAX_CURVES:]
     if not lines:
-        raise style.Empty("")
+        raise style.EmptyFigure("")
     figure = Figure(figsize=(style.COLUMN, 3.1), layout="constrained")
     axes = figure.subplots()
     for index, line in enumerate(lines):

@@ -35,7 +35,7 @@ class NotebookFigure(Figure):
         return image.getvalue()
 
 
-class Empty(Exception):
+class EmptyFigure(Exception):
     """A figure has nothing to show. The message gives the reason."""
 
 
@@ -106,12 +106,12 @@ def digits(value: float, how_many: int = 3) -> str:
     return f"{rounded:#.{how_many}g}"
 
 
-def plain(value: float, _: object = None) -> str:
+def format_tick(value: float, _: object = None) -> str:
     """Returns a number as text for an axis."""
     return f"{value:,.0f}" if abs(value) >= 1000 else f"{value:g}"
 
 
-PLAIN = FuncFormatter(plain)
+PLAIN = FuncFormatter(format_tick)
 
 
 def colour(index: int) -> str:
@@ -136,12 +136,12 @@ def marker(index: int) -> dict[str, Any]:
     }
 
 
-def marked(index: int, curves: int, points: int) -> slice:
+def marker_positions(index: int, curves: int, points: int) -> slice:
     """Returns which points of a curve get a marker. The curves' markers are at different places."""
     return slice(index * points // (_MARKS * curves), None, max(1, points // _MARKS))
 
 
-def samples(count: int) -> list[Line2D]:
+def legend_handles(count: int) -> list[Line2D]:
     """Returns a line with a marker for each of this many runs, for a legend."""
     return [Line2D([], [], **marker(index), **line(index)) for index in range(count)]
 

@@ -14,14 +14,20 @@ import numpy as np
 from fluffle.aggregator.ledger.facts.totals import Traffic
 from fluffle.base.durations import seconds_unit
 from fluffle.base.sizes import bytes_unit
-from fluffle.report.costs import Costs, common_currency, reached, spent, target_of
+from fluffle.report.costs import (
+    Costs,
+    common_currency,
+    cost_at_version,
+    target_of,
+    version_at_target,
+)
 from fluffle.report.curves import ACCURACIES, marked_labels, metric_label
 from fluffle.report.run_data import RunData
-from fluffle.report.series import Series, are_groups, differing, repeats_of, series_of
-from fluffle.report.significance_tests import last_measured, main_metric, paired
+from fluffle.report.series import Series, are_groups, differing_settings, repeats_of, series_of
+from fluffle.report.significance_tests import last_measured, main_metric, paired_difference
 from fluffle.report.style import digits
 from fluffle.results.baselines import ALONE, POOLED
-from fluffle.results.result_scope import are_alike
+from fluffle.results.result_scope import are_comparable
 from fluffle.schemas.messages import VALIDATION
 from fluffle.schemas.metrics.client_spread import GLOBAL, OF_GLOBAL, OF_OWN
 from fluffle.tabular.table import PrintedCell, PrintedColumn, PrintedTable
@@ -80,7 +86,7 @@ def facts(runs: list[RunData]) -> dict[str, list[str]]:
         "failures": _mean(lambda run: sum(run.failures.values()), _counts),
         "privacy": _same(_privacy),
         "privacy caveats": _same(_caveats),
-        "worker-hours": _mean(lambda run: spent(run, -1).worker_hours, _digits),
+        "worker-hours": _mean(lambda run: cost_at_version(run, -1).worker_hours, _digits),
         "cost": _costs,
     }
     table = {name: [cell(one) for one in series] for name, cell in rows.items()}
@@ -92,7 +98,7 @@ def settings(runs: list[RunData]) -> dict[str, list[str]]:
     if len(runs) < 2:
         return {}
     series = series_of(runs)
-    rows = differing([one.first for one in series])
+    rows = differing_settings([one.first for one in series])
     rows.pop("experiment.seed", None)
     if len({tuple(one.seeds) for one in series}) > 1:
         rows["seed"] = [_seeds(one) for one in series]
@@ -169,7 +175,7 @@ def comparison(runs: list[RunData]) -> PrintedTable | None:
             rows.append((label, "not comparable", "–", "–"))
             continue
         try:
-            found = paired(series[0], other, metric)
+            found = paired_difference(series[0], other, metric)
         except ModuleNotFoundError:
             return None
         if found is None:
@@ -186,7 +192,7 @@ def comparison(runs: list[RunData]) -> PrintedTable | None:
 
 def _are_alike(first: Series, other: Series) -> bool:
     are_complete = all(run.result.complete_from is not None for run in first.runs + other.runs)
-    return are_complete and are_alike((first.first.measured_on, other.first.measured_on))
+    return are_complete and are_comparable((first.first.measured_on, other.first.measured_on))
 
 
 # ---- cells
@@ -259,7 +265,7 @@ def _times(series: Series) -> str:
 
 def _costs(series: Series) -> str:
     table = series.first.experiment.cost
-    text = _mean(lambda run: spent(run, -1).cost, _digits)(series)
+    text = _mean(lambda run: cost_at_version(run, -1).cost, _digits)(series)
     return "–" if table is None else f"{text} {table.currency}"
 
 
@@ -328,8 +334,8 @@ def _never(series: Series) -> str:
 
 
 def _at_target(run: RunData, target: float) -> Costs | None:
-    version = reached(run, target)
-    return None if version is None else spent(run, version)
+    version = version_at_target(run, target)
+    return None if version is None else cost_at_version(run, version)
 
 
 def _chosen(runs: list[RunData]) -> dict[str, Callable[[Series], str]]:

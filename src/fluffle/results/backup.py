@@ -14,10 +14,10 @@ from pathlib import Path
 
 from fluffle.aggregator.ledger.checksum import SEAL
 from fluffle.aggregator.ledger.copy_ledger import copy_ledger
-from fluffle.aggregator.ledger.disk import cannot_write
+from fluffle.aggregator.ledger.disk import write_error
 from fluffle.aggregator.ledger.orphan_files import newer_models
 from fluffle.aggregator.ledger.reader import LEDGER, SIDE_FILES
-from fluffle.aggregator.ledger.view import opened
+from fluffle.aggregator.ledger.view import open_ledger
 from fluffle.aggregator.verify import damage
 from fluffle.schemas import UserError
 from fluffle.schemas.wire.run_status import LIVE
@@ -37,7 +37,7 @@ def back_up(folder: Path, to: Path, between: Callable[[], None] = lambda: None) 
     """
     if to.exists():
         raise UserError(f"{to} already exists. Choose a new folder.")
-    _stands(folder)  # fail now if there is no run
+    _ledger_position(folder)  # fail now if there is no run
     part = to.with_name(f"{to.name}.part")
     if part.exists() and not (part / LEDGER).exists():  # an interrupted backup leaves a ledger
         raise UserError(
@@ -54,14 +54,14 @@ def back_up(folder: Path, to: Path, between: Callable[[], None] = lambda: None) 
             if not problems:
                 part.rename(to)
                 return version
-            if _stands(folder) == _stands(part):
+            if _ledger_position(folder) == _ledger_position(part):
                 raise UserError(
                     f"The run in {folder} was not copied, because fluffle verify finds damage "
                     f"({problems[0]}). To keep a copy of the damaged run, copy the folder "
                     "yourself."
                 )
     except OSError as error:
-        raise cannot_write(to, error) from error
+        raise write_error(to, error) from error
     finally:
         shutil.rmtree(part, ignore_errors=True)
     raise UserError(
@@ -82,15 +82,15 @@ def _copy_files(folder: Path, to: Path) -> None:
             continue  # deleted meanwhile; the checks find out whether it is needed
 
 
-def _stands(folder: Path) -> tuple[int, int]:
+def _ledger_position(folder: Path) -> tuple[int, int]:
     """Returns the last version in a ledger, and how many updates the ledger has."""
-    with opened(folder) as ledger:
+    with open_ledger(folder) as ledger:
         return ledger.latest_version(), ledger.count("updates")
 
 
 def _checked(copy: Path) -> tuple[int, list[str]]:
     """Returns the copy's last version, and the problems that the checks find."""
-    with opened(copy) as ledger:
+    with open_ledger(copy) as ledger:
         version = ledger.latest_version()
         epoch = int(ledger.meta["epoch"])
         for path in newer_models(copy, version, epoch):

@@ -10,9 +10,9 @@ from statistics import fmean
 from pydantic import BaseModel, Field, ValidationError
 
 from fluffle.aggregator.ledger.reader import LedgerReader
-from fluffle.base.command_lines import to_paste
+from fluffle.base.command_lines import shell_command
 from fluffle.base.durable_files import replace_file
-from fluffle.base.output_files import trying_to
+from fluffle.base.output_files import explain_os_errors
 from fluffle.schemas import UserError
 from fluffle.schemas.messages import VALIDATION
 from fluffle.schemas.metrics.client_spread import MEASURES
@@ -89,7 +89,7 @@ class Baselines(BaseModel):
         }
 
     def write(self, folder: Path) -> None:
-        with trying_to(f"write {folder / BASELINES}"):
+        with explain_os_errors(f"write {folder / BASELINES}"):
             replace_file(folder / BASELINES, self.model_dump_json() + "\n", durable=False)
 
 
@@ -106,6 +106,6 @@ def baselines_of(ledger: LedgerReader) -> Baselines | None:
         return found
     _log.warning(
         "The baselines are left out, because the run has continued since. To train them again: %s",
-        to_paste("baselines", ledger.folder),
+        shell_command("baselines", ledger.folder),
     )
     return None

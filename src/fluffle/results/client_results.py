@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 
 from fluffle.aggregator.ledger.facts.sites import sites
 from fluffle.aggregator.ledger.reader import LedgerReader
-from fluffle.aggregator.ledger.view import opened
+from fluffle.aggregator.ledger.view import open_ledger
 from fluffle.base.durable_files import replace_file
 from fluffle.results.baselines import baselines_of
 from fluffle.results.clients_file import CLIENTS, TEST, stored_rows
@@ -42,7 +42,7 @@ def save_client_results(
     from fluffle.worker.tasks.registry import load_task, users_code
 
     try:
-        with opened(folder) as ledger:
+        with open_ledger(folder) as ledger:
             plan = Plan.of(ledger.experiment, "delta", code=code)
             is_natural = plan.partition.kind == "natural"
             is_wanted = always or plan.evaluation.by_client
@@ -87,7 +87,7 @@ def measure_clients(
 ) -> dict[int, dict[str, float]]:
     """Returns a model's metrics for each client that can be measured. Raises: as ``evaluate``."""
     from fluffle.worker.engines.arrays.trainer import ArrayTrainer
-    from fluffle.worker.services.turn_answers import defined, numbers
+    from fluffle.worker.services.turn_answers import defined_metrics, sanitise_metrics
     from fluffle.worker.training.model_trainer import ModelTrainer
 
     each = {}
@@ -95,7 +95,7 @@ def measure_clients(
         each = trainer.evaluate_clients(weights)
     elif isinstance(trainer, ArrayTrainer):
         each = trainer.evaluate_clients(weights, version)
-    return {client: defined(numbers(metrics)) for client, metrics in each.items()}
+    return {client: defined_metrics(sanitise_metrics(metrics)) for client, metrics in each.items()}
 
 
 def _columns(metrics: Mapping[str, float], version: int) -> Row:

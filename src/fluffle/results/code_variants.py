@@ -12,13 +12,13 @@ from contextlib import suppress
 from pathlib import Path
 
 from fluffle.aggregator.ledger.provenance import CODE, named_classes, stages_of
-from fluffle.aggregator.ledger.view import recorded
+from fluffle.aggregator.ledger.view import read_run_meta
 from fluffle.base import logs
 from fluffle.plugins.captured_globals import hash_of
 from fluffle.plugins.code_files import code_sha256
-from fluffle.plugins.normalised_code import plain_files
+from fluffle.plugins.normalised_code import normalise_files
 from fluffle.schemas import Experiment
-from fluffle.schemas.metadata.provenance import Stage
+from fluffle.schemas.metadata.provenance import ProvenanceStage
 
 _log = logging.getLogger(__name__)
 
@@ -34,7 +34,7 @@ def variants_of(runs: Mapping[Path, Experiment], warn: bool = True) -> dict[Path
     """Returns each run's values for the columns ``code_hash`` and ``data_hash``. A column exists
     only if comparable runs differ in it.
     """
-    stages = {folder: stages_of(folder, recorded(folder)) for folder in _of_users(runs)}
+    stages = {folder: stages_of(folder, read_run_meta(folder)) for folder in _of_users(runs)}
     groups: dict[str, list[Path]] = {}
     for folder in stages:
         task = runs[folder].task
@@ -74,16 +74,16 @@ def variants_of(runs: Mapping[Path, Experiment], warn: bool = True) -> dict[Path
             "cannot tell whether all runs had the same code and data.",
             [*code.values()].count(_UNKNOWN),
         )
-    if warn and (doubt := doubt_about_tests(runs)):
+    if warn and (doubt := differing_tests_warning(runs)):
         logs.warn(_log, "%s", doubt)
     return variants
 
 
-def doubt_about_tests(runs: Mapping[Path, Experiment]) -> str | None:
+def differing_tests_warning(runs: Mapping[Path, Experiment]) -> str | None:
     """Returns a warning if the runs were not all measured on the same test examples."""
     by_seed: dict[tuple[int, object], dict[str, Path]] = {}
     for folder in _of_users(runs):
-        for stage in stages_of(folder, recorded(folder))[-1:]:
+        for stage in stages_of(folder, read_run_meta(folder))[-1:]:
             if test := stage.data.parts.get("test()"):
                 task = runs[folder].task
                 split = task.folds, task.fold or 0, task.validators
@@ -107,7 +107,7 @@ def _of_users(runs: Mapping[Path, Experiment]) -> list[Path]:
     return [folder for folder, experiment in runs.items() if named_classes(experiment)]
 
 
-def _code_hashes(runs: Mapping[Path, Sequence[Stage]]) -> dict[Path, str]:
+def _code_hashes(runs: Mapping[Path, Sequence[ProvenanceStage]]) -> dict[Path, str]:
     """Runs whose code differs only in comments or line ends get the hash of the first of them."""
     hashes = {folder: _code_hash(stages) for folder, stages in runs.items()}
     first: dict[str, str] = {}
@@ -115,7 +115,9 @@ def _code_hashes(runs: Mapping[Path, Sequence[Stage]]) -> dict[Path, str]:
         if len(stages) == 1 and hashes[folder] != _UNKNOWN:
             with suppress(OSError):
                 files = {name: (folder / CODE / name).read_bytes() for name in stages[0].code}
-                hashes[folder] = first.setdefault(code_sha256(plain_files(files)), hashes[folder])
+                hashes[folder] = first.setdefault(
+                    code_sha256(normalise_files(files)), hashes[folder]
+                )
     return hashes
 
 
@@ -139,14 +141,14 @@ def _other_surroundings(
     return others
 
 
-def _code_hash(stages: Sequence[Stage]) -> str:
+def _code_hash(stages: Sequence[ProvenanceStage]) -> str:
     """Returns the short hash of a run's code; ``a+b`` if the code was changed during the run."""
     if not stages or stages[0].code_sha256 is None:
         return _UNKNOWN
     return "+".join(dict.fromkeys((stage.code_sha256 or "")[:_DIGITS] for stage in stages))
 
 
-def _data_hashes(group: Mapping[Path, Sequence[Stage]]) -> dict[Path, str]:
+def _data_hashes(group: Mapping[Path, Sequence[ProvenanceStage]]) -> dict[Path, str]:
     """Returns a short hash of the files that all of these runs have read. The examples of the task
     itself cannot be compared, because they may depend on the seed.
     """

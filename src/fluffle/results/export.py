@@ -22,13 +22,13 @@ from numpy.typing import NDArray
 
 from fluffle.aggregator.ledger.facts.history import history
 from fluffle.aggregator.ledger.reader import LedgerReader
-from fluffle.aggregator.ledger.view import opened
+from fluffle.aggregator.ledger.view import open_ledger
 from fluffle.aggregator.strategies.base import model_of
-from fluffle.base.output_files import may_replace, trying_to
+from fluffle.base.output_files import check_output_file, explain_os_errors
 from fluffle.base.sizes import human_bytes
 from fluffle.results.clients_file import number_of
 from fluffle.results.model_loading import (
-    Places,
+    SourcePaths,
     encoding_of_run,
     engine_of_run,
     keras_model,
@@ -43,11 +43,11 @@ from fluffle.schemas.messages import VALIDATION
 from fluffle.schemas.metadata.provenance import ExampleFacts
 from fluffle.schemas.metadata.table_encoding import ENCODING_SUFFIX, Encoding
 from fluffle.schemas.tensors import FROZEN, model_groups
-from fluffle.schemas.weights.client_states import unpacked_state
+from fluffle.schemas.weights.client_states import unpack_state
 from fluffle.tabular.csv import as_csv
 from fluffle.worker.engines.model_files import ADAPTER, ADAPTER_CONFIG, BEST, saves_trained
 from fluffle.worker.services.client_state_store import STATES, ClientStates
-from fluffle.worker.tasks.named_arrays import readable, write_npz
+from fluffle.worker.tasks.named_arrays import to_user_arrays, write_npz
 
 if TYPE_CHECKING:
     import keras
@@ -72,7 +72,7 @@ _SUFFIX = {
 
 
 @dataclass(frozen=True)
-class Weights:
+class VersionWeights:
     """The weights of one version of a run."""
 
     folder: Path
@@ -89,7 +89,7 @@ def export(
     version: str,
     out: Path | None,
     client: str | None = None,
-    places: Places = Places(),  # noqa: B008 frozen
+    places: SourcePaths = SourcePaths(),  # noqa: B008 frozen
 ) -> Path:
     """Write the model of a version, or the metrics of all versions, to a file or folder. Returns
     the path of this file or folder.
@@ -109,7 +109,7 @@ def export(
             f"{option} is only for weights, but --format {kind} writes the metrics of all "
             f"versions. Remove {option}."
         )
-    with opened(folder) as ledger:
+    with open_ledger(folder) as ledger:
         if metrics:
             rows = history(ledger)
             _say_where_test_is_missing(rows)
@@ -133,8 +133,8 @@ def export(
     if out is not None and kind == "peft":
         _may_be_adapter(out)
     elif out is not None:
-        may_replace(out, [_SUFFIX.get(kind, f".{kind}")], "--out")
-    with trying_to(f"write {path}"):
+        check_output_file(out, [_SUFFIX.get(kind, f".{kind}")], "--out")
+    with explain_os_errors(f"write {path}"):
         path.parent.mkdir(parents=True, exist_ok=True)
         write(path)
         if kind == "npz":
@@ -170,7 +170,7 @@ def _say_where_test_is_missing(rows: Sequence[dict[str, Any]]) -> None:
         )
 
 
-def read_weights(ledger: LedgerReader, version: str) -> Weights:
+def read_weights(ledger: LedgerReader, version: str) -> VersionWeights:
     """Returns a version's weights. Raises: UserError if the run folder no longer has them."""
     wanted = _version(ledger, version)
     newest = ledger.latest_version()
@@ -189,7 +189,7 @@ def read_weights(ledger: LedgerReader, version: str) -> Weights:
             f"{ledger.folder} has no model, because its Flower app has its own loop. Let the app "
             "save its result."
         )
-    return Weights(ledger.folder, wanted, newest, tensors, ledger.experiment)
+    return VersionWeights(ledger.folder, wanted, newest, tensors, ledger.experiment)
 
 
 def save_models(folder: Path, code: Path | None = None) -> None:
@@ -203,7 +203,7 @@ def save_models(folder: Path, code: Path | None = None) -> None:
     from fluffle.worker.tasks.registry import load_task, users_code
 
     try:
-        with opened(folder) as ledger:
+        with open_ledger(folder) as ledger:
             plan = Plan.of(ledger.experiment, "delta", code=code)
             last = read_weights(ledger, "last")
             best = None if ledger.best() is None else read_weights(ledger, "best")
@@ -236,7 +236,7 @@ def save_models(folder: Path, code: Path | None = None) -> None:
         _log.warning("The model was not saved as a file: %s", error)
 
 
-def _say_if_mostly_frozen(plan: Plan, file: Path, weights: Weights) -> None:
+def _say_if_mostly_frozen(plan: Plan, file: Path, weights: VersionWeights) -> None:
     size = file.stat().st_size
     sent = sum(array.nbytes for array in weights.tensors.values())
     if plan.training.save is None and FROZEN in weights.tensors and size > max(_LARGE, 10 * sent):
@@ -278,7 +278,7 @@ def state_of(ledger: LedgerReader, client: str) -> Tensors:
         )
     name = ledger.client_states().get(client, "")
     if (sent := ledger.read_state((client, name))) is not None:
-        return unpacked_state(sent)
+        return unpack_state(sent)
     states = ClientStates(ledger.folder / STATES)
     state = states.load(ledger.meta["run_id"], client, name) if name else None
     states.close()
@@ -290,8 +290,8 @@ def state_of(ledger: LedgerReader, client: str) -> Tensors:
     return state
 
 
-def _write_npz(path: Path, weights: Weights, state: Tensors | None) -> None:
-    write_npz(readable({**weights.tensors, **(state or {})}), path)
+def _write_npz(path: Path, weights: VersionWeights, state: Tensors | None) -> None:
+    write_npz(to_user_arrays({**weights.tensors, **(state or {})}), path)
 
 
 def _write_names(model: Path, facts: ExampleFacts | None, task: Task | None = None) -> None:
@@ -316,7 +316,9 @@ def _write_encoding(model: Path, encoding: Encoding | None) -> None:
         model.with_suffix(ENCODING_SUFFIX).write_text(encoding.as_json(), encoding="utf-8")
 
 
-def _write_version(engine: Engine, task: Task, plan: Plan, path: Path, weights: Weights) -> None:
+def _write_version(
+    engine: Engine, task: Task, plan: Plan, path: Path, weights: VersionWeights
+) -> None:
     """Write a model's file with the task that this process has trained."""
     model = engine.model_for_folder(plan, weights.tensors)
     engine.save(model, plan, path)
@@ -328,7 +330,9 @@ def _write_version(engine: Engine, task: Task, plan: Plan, path: Path, weights: 
         _write_counts(engine.confusion(model, plan, weights.tensors), weights)
 
 
-def _write_trained(engine: Engine, plan: Plan, last: Weights, best: Weights | None) -> None:
+def _write_trained(
+    engine: Engine, plan: Plan, last: VersionWeights, best: VersionWeights | None
+) -> None:
     engine.save_trained(plan, last.tensors, None, last.folder)
     if best is not None:
         engine.save_trained(plan, best.tensors, None, best.folder, BEST)
@@ -337,7 +341,7 @@ def _write_trained(engine: Engine, plan: Plan, last: Weights, best: Weights | No
 
 
 def _write_model(
-    path: Path, kind: str, weights: Weights, state: Tensors | None, places: Places
+    path: Path, kind: str, weights: VersionWeights, state: Tensors | None, places: SourcePaths
 ) -> None:
     if kind == "keras" and path.suffix != ".keras":
         raise UserError(f"--out {path}: the name of a Keras file must end in .keras")
@@ -394,14 +398,14 @@ def _has_test_examples(task: Task, facts: ExampleFacts | None) -> bool:
     return False
 
 
-def _write_confusion(model: keras.Model, plan: Plan, weights: Weights) -> None:
+def _write_confusion(model: keras.Model, plan: Plan, weights: VersionWeights) -> None:
     from fluffle.worker.training.confusion_matrix import confusion
 
     if weights.version == weights.last:
         _write_counts(confusion(model, plan), weights)
 
 
-def _write_counts(counts: NDArray[np.int64] | None, weights: Weights) -> None:
+def _write_counts(counts: NDArray[np.int64] | None, weights: VersionWeights) -> None:
     if counts is not None:
         matrix = {"version": weights.version, "counts": counts.tolist()}
         (weights.folder / CONFUSION).write_text(json.dumps(matrix) + "\n")

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Self
 import numpy as np
 from numpy.typing import NDArray
 
-from fluffle.base.errors import needs
+from fluffle.base.errors import requires_extra
 from fluffle.schemas import UserError
 from fluffle.schemas.tables.task_and_partition import PartitionTable
 
@@ -114,7 +114,7 @@ def as_text(shares: Shares) -> str:
 
 def draw(shares: Shares, out: Path) -> None:
     """Save the heat map as a picture. Bars above it show how many examples each client has."""
-    with needs("report", "--out needs Matplotlib"):
+    with requires_extra("report", "--out needs Matplotlib"):
         import matplotlib as mpl
     with mpl.rc_context({"font.size": 7.5, "axes.linewidth": 0.6}):
         figure = _figure(shares)

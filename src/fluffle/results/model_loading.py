@@ -22,14 +22,20 @@ from weakref import ref
 from fluffle.aggregator.ledger.checksum import hash_of
 from fluffle.aggregator.ledger.experiment_record import data_of, first_start
 from fluffle.aggregator.ledger.provenance import ARCHITECTURE, CODE, changed_file, stages_of
-from fluffle.aggregator.ledger.view import opened, recorded
+from fluffle.aggregator.ledger.view import open_ledger, read_run_meta
 from fluffle.base.errors import describe
 from fluffle.plugins.code_files import files_of, imported_from
-from fluffle.plugins.registry import usual_code
-from fluffle.plugins.user_code import HERE, as_registered, earlier_class, forget_changed, registered
+from fluffle.plugins.registry import default_code_folder
+from fluffle.plugins.user_code import (
+    HERE,
+    as_registered,
+    earlier_class,
+    find_local_class,
+    forget_changed,
+)
 from fluffle.results.torch_module import MODULE, module_with
 from fluffle.schemas import Plan, Tensors, UserError
-from fluffle.schemas.metadata.provenance import Stage
+from fluffle.schemas.metadata.provenance import ProvenanceStage
 from fluffle.schemas.metadata.table_encoding import Encoding
 from fluffle.worker.engines.model_files import saved_model
 
@@ -49,7 +55,7 @@ TRAINED_WITH: dict[Path, ref[type]] = {}
 
 
 @dataclass(frozen=True)
-class Places:
+class SourcePaths:
     """Where the user has said that a run's code and data are now."""
 
     code: Path | None = None
@@ -61,25 +67,29 @@ class Places:
     preprocess: Callable[[Any], Any] | None = None
 
 
-def last_stage(folder: Path) -> Stage:
+def last_stage(folder: Path) -> ProvenanceStage:
     """Returns the code and the data with which the run has made its newest versions."""
-    stages = stages_of(folder, recorded(folder))
-    return stages[-1] if stages else Stage()
+    stages = stages_of(folder, read_run_meta(folder))
+    return stages[-1] if stages else ProvenanceStage()
 
 
 @contextmanager
-def plan_of_run(folder: Path, places: Places) -> Iterator[Plan]:
+def plan_of_run(folder: Path, places: SourcePaths) -> Iterator[Plan]:
     """Inside this context, the task of the yielded plan has the run's code, and reads files as the
     run did.
     """
     from fluffle.worker.data.stored_readings import reading_as
     from fluffle.worker.tasks.registry import given_data
 
-    with opened(folder) as ledger:
+    with open_ledger(folder) as ledger:
         experiment = ledger.experiment
     stage = last_stage(folder)
     forget_changed()
-    named = [places.code, usual_code(), Path(stage.code_folder) if stage.code_folder else None]
+    named = [
+        places.code,
+        default_code_folder(),
+        Path(stage.code_folder) if stage.code_folder else None,
+    ]
     folders = [place.absolute() for place in named if place is not None and place.is_dir()]
     data = places.data or given_data() or data_of(folder)
     if data is not None and not data.exists():  # the model may not need the data
@@ -102,12 +112,14 @@ def plan_of_run(folder: Path, places: Places) -> Iterator[Plan]:
         yield Plan.of(experiment, "delta", code=code, data=data)
 
 
-def _language_task(task: str, stage: Stage, folder: Path, places: Places) -> type | None:
+def _language_task(
+    task: str, stage: ProvenanceStage, folder: Path, places: SourcePaths
+) -> type | None:
     """Returns the ``language_task`` of a script's run; None for other runs."""
-    from fluffle.worker.tasks.registry import in_use
+    from fluffle.worker.tasks.registry import get_local_task
 
     copy = folder / CODE / "LanguageTask.py"
-    if task != f"{HERE}:{copy.stem}" or not copy.is_file() or in_use().task is not None:
+    if task != f"{HERE}:{copy.stem}" or not copy.is_file() or get_local_task().task is not None:
         return None
     from fluffle.worker.language.description import ARGUMENTS
     from fluffle.worker.language.task import task_of_copy
@@ -117,11 +129,11 @@ def _language_task(task: str, stage: Stage, folder: Path, places: Places) -> typ
     return task_of_copy(copy, stage.data, earlier_class(), places.accept_changes)
 
 
-def _warn_if_defined_again(task: str, stage: Stage, folder: Path) -> None:
+def _warn_if_defined_again(task: str, stage: ProvenanceStage, folder: Path) -> None:
     """The copy of a class that was passed in Python cannot be executed, as it lacks its imports."""
     has_changed = changed_file(stage, files_of([task], Path())) is not None
     if (own := TRAINED_WITH.get(folder.resolve())) is not None:
-        has_changed |= own() is not registered(task, "task")
+        has_changed |= own() is not find_local_class(task, "task")
     if has_changed and not (folder / ARCHITECTURE).exists():
         _log.warning(
             "The task was defined again after the run, and the model is built from the new "
@@ -130,7 +142,7 @@ def _warn_if_defined_again(task: str, stage: Stage, folder: Path) -> None:
         )
 
 
-def _unchanged(folders: list[Path], stage: Stage, run_folder: Path) -> Path:
+def _unchanged(folders: list[Path], stage: ProvenanceStage, run_folder: Path) -> Path:
     """Returns the first folder that has the run's files. Raises: UserError if there is none."""
     for folder in folders:
         if _differing(folder, stage) is None:
@@ -142,7 +154,7 @@ def _unchanged(folders: list[Path], stage: Stage, run_folder: Path) -> Path:
     )
 
 
-def _differing(folder: Path, stage: Stage) -> str | None:
+def _differing(folder: Path, stage: ProvenanceStage) -> str | None:
     """Returns the name of a file of the run that is missing in this folder, or differs."""
     for name, digest in stage.code.items():
         if not (folder / name).is_file() or hash_of(folder / name) != digest:
@@ -150,7 +162,7 @@ def _differing(folder: Path, stage: Stage) -> str | None:
     return None
 
 
-def _folder_of_changed(folders: list[Path], stage: Stage, copy: Path) -> Path | None:
+def _folder_of_changed(folders: list[Path], stage: ProvenanceStage, copy: Path) -> Path | None:
     """Returns the folder in which the user has changed the run's files, and logs a warning."""
     for folder in folders:
         if all((folder / name).is_file() for name in stage.code):
@@ -164,7 +176,7 @@ def _folder_of_changed(folders: list[Path], stage: Stage, copy: Path) -> Path | 
     return None
 
 
-def _has_module(folder: Path, places: Places) -> bool:
+def _has_module(folder: Path, places: SourcePaths) -> bool:
     """Returns whether the model can be built without the task."""
     return places.model is not None or ((folder / MODULE).exists() and not places.accept_changes)
 
@@ -175,7 +187,7 @@ def _why_not_built(plan: Plan, error: UserError) -> str:
     return f"the run's model cannot be built, because {why}. {_PASS_MODEL}"
 
 
-def engine_of_run(folder: Path, plan: Plan, places: Places) -> Engine:
+def engine_of_run(folder: Path, plan: Plan, places: SourcePaths) -> Engine:
     """Returns the engine of the run's model. The task is not created, so it reads no data.
 
     Raises: UserError if the run has saved a PyTorch model, but its task cannot be loaded.
@@ -226,7 +238,7 @@ def encoding_of_run(folder: Path, plan: Plan, task: Task | None) -> Encoding | N
 
 
 def run_model(
-    folder: Path, plan: Plan, places: Places, weights: Tensors, state: Tensors | None = None
+    folder: Path, plan: Plan, places: SourcePaths, weights: Tensors, state: Tensors | None = None
 ) -> Any:
     """Returns the run's model with these weights. Call it inside ``plan_of_run``.
 
@@ -246,7 +258,7 @@ def run_model(
 
 
 def keras_model(
-    folder: Path, plan: Plan, places: Places, weights: Tensors, state: Tensors | None
+    folder: Path, plan: Plan, places: SourcePaths, weights: Tensors, state: Tensors | None
 ) -> keras.Model:
     """As ``run_model``, from the first source of layers that works."""
     from fluffle.worker.tasks.registry import load_task, users_code
@@ -259,7 +271,7 @@ def keras_model(
     def from_stored(load: Callable[[], keras.Model]) -> keras.Model | None:
         try:
             model = saving.with_weights(load(), plan, weights, state)
-            return model if task is None else saving.compiled(model, task, plan)
+            return model if task is None else saving.compile_as_client(model, task, plan)
         except Exception as error:  # then another source gives the model
             _log.debug("A stored model was not used: %s", describe(error))
             return None
@@ -297,13 +309,13 @@ def keras_model(
 def _given_keras_model(
     given: Any, plan: Plan, weights: Tensors, state: Tensors | None
 ) -> keras.Model:
-    from fluffle.worker.tasks.keras.clone import twin_of
+    from fluffle.worker.tasks.keras.clone import copy_model
     from fluffle.worker.training.keras.building import seeded
     from fluffle.worker.training.keras.saving import with_weights
 
     try:
         with seeded(plan.seed):
-            model = twin_of(given) if hasattr(given, "get_weights") else given()
+            model = copy_model(given) if hasattr(given, "get_weights") else given()
         return with_weights(model, plan, weights, state)
     except (ValueError, TypeError, AttributeError) as error:
         raise UserError(

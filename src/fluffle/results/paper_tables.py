@@ -13,9 +13,9 @@ from dataclasses import replace
 
 from fluffle.base.durations import seconds_unit
 from fluffle.base.sizes import bytes_unit
-from fluffle.config.differences import shown
+from fluffle.config.differences import format_value
 from fluffle.results.code_variants import CODE_HASH, DATA_HASH
-from fluffle.results.result_scope import are_alike
+from fluffle.results.result_scope import are_comparable
 from fluffle.schemas import UserError
 from fluffle.schemas.messages import VALIDATION
 from fluffle.schemas.metrics.criterion import NAMED, SITE_MEAN
@@ -55,7 +55,7 @@ _RESULTS = ("accuracy", "time_s")
 _COSTS = ("target_time_s", "reached")
 
 
-def chosen(
+def choose_columns(
     rows: Sequence[Row],
     wanted: Sequence[str],
     settings: Sequence[str],
@@ -117,7 +117,7 @@ def _setting(rows: Sequence[Row], name: str) -> PrintedColumn:
     values = [row.get(name) for row in rows]
     is_number = all(isinstance(v, int | float) and not isinstance(v, bool) for v in values)
     # A name is never shortened, because two names may differ only at their ends.
-    texts = [str(value) if name == NAME and value else shown(value) for value in values]
+    texts = [str(value) if name == NAME and value else format_value(value) for value in values]
     return PrintedColumn(_head(name), texts, is_number)
 
 
@@ -207,7 +207,7 @@ def _best(rows: Sequence[Row], name: str, cells: Sequence[PrintedCell]) -> froze
     has_best = metric in NAMED or "accuracy" in name or "loss" in name or name.startswith("target_")
     if not has_best or len(rows) < 2 or "seed" in rows[0]:  # seeds do not compete
         return frozenset()
-    if LEFT_OUT in rows[0] or not are_alike(row.get(MEASURED_ON, "") for row in rows):
+    if LEFT_OUT in rows[0] or not are_comparable(row.get(MEASURED_ON, "") for row in rows):
         return frozenset()
     is_cost = name.startswith("target_")
     if is_cost and any(row.get("reached", 0) is None for row in rows):

@@ -11,10 +11,10 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from fluffle.base.errors import needs
+from fluffle.base.errors import requires_extra
 from fluffle.plugins.user_code import HERE
 from fluffle.results.model_loading import (
-    Places,
+    SourcePaths,
     engine_of_run,
     last_stage,
     run_model,
@@ -22,8 +22,8 @@ from fluffle.results.model_loading import (
 )
 from fluffle.schemas import Plan, Tensors, UserError
 from fluffle.schemas.metadata.provenance import ExampleFacts
-from fluffle.worker.data.nested_arrays import mapped
-from fluffle.worker.language.inference import classified, generated
+from fluffle.worker.data.nested_arrays import map_structure
+from fluffle.worker.language.inference import classify_texts, generate_text
 from fluffle.worker.language.task import LanguageTask
 from fluffle.worker.tasks.array_task import ArrayTask
 from fluffle.worker.tasks.data_description import facts_without_sites
@@ -32,7 +32,7 @@ from fluffle.worker.tasks.task import Task
 
 
 def predictions(
-    folder: Path, plan: Plan, places: Places, weights: Tensors, table: Any,
+    folder: Path, plan: Plan, places: SourcePaths, weights: Tensors, table: Any,
     state: Tensors | None = None, **form: Any,
 ) -> Any:  # fmt: skip
     """Returns the outputs for a table. Call it inside ``plan_of_run``."""
@@ -47,7 +47,7 @@ def predictions(
             raise UserError(f"{next(iter(form))}= is not for a language_task. Pass a data frame.")
         model = run_model(folder, plan, places, weights, state)
         with users_code(task):
-            return classified(model, task.material, table)
+            return classify_texts(model, task.material, table)
     if facts is None and plan.residents:
         facts = _facts_of_sites(folder, plan)
     encoding = None if facts is None else facts.table_encoding
@@ -57,7 +57,7 @@ def predictions(
             "must return the examples of a reader such as read_csv, or of their split(), without "
             "a change. Prepare the inputs yourself, and pass them to run.model."
         )
-    with needs("data", "reading tables needs pyarrow"):
+    with requires_extra("data", "reading tables needs pyarrow"):
         from fluffle.worker.files.prediction_rows import inputs_of
     declared = [column.name for column in plan.task.columns or ()]
     x = inputs_of(table, encoding, facts.summaries if facts else {}, declared, **form)
@@ -69,10 +69,10 @@ def predictions(
     caller = task if isinstance(task, ArrayTask) else _preprocessor(folder, plan, places, task)
     with nullcontext() if task is None else users_code(task):
         outputs = engine.predict(model, caller, x[~is_empty])
-    return mapped(partial(_with_gaps, is_empty), outputs) if is_empty.any() else outputs
+    return map_structure(partial(_with_gaps, is_empty), outputs) if is_empty.any() else outputs
 
 
-def _preprocessor(folder: Path, plan: Plan, places: Places, task: Task | None) -> Any:
+def _preprocessor(folder: Path, plan: Plan, places: SourcePaths, task: Task | None) -> Any:
     """Returns an object with the run's ``preprocess``. Raises: UserError if that is not here."""
     has_one = last_stage(folder).data.has_preprocess
     if places.preprocess is not None:
@@ -114,7 +114,8 @@ def _facts_of_sites(folder: Path, plan: Plan) -> ExampleFacts:
 
 
 def generation(
-    folder: Path, plan: Plan, places: Places, weights: Tensors, state: Tensors | None, prompt: Any,
+    folder: Path, plan: Plan, places: SourcePaths, weights: Tensors, state: Tensors | None,
+    prompt: Any,
     **options: Any,
 ) -> Any:  # fmt: skip
     """As ``Run.generate``. Call it inside ``plan_of_run``."""
@@ -126,7 +127,7 @@ def generation(
     _check_client(plan, state)
     model = run_model(folder, plan, places, weights, state)
     with users_code(task):
-        return generated(model, task.material, prompt, **options)
+        return generate_text(model, task.material, prompt, **options)
 
 
 def _check_client(plan: Plan, state: Tensors | None) -> None:

@@ -20,11 +20,11 @@ import numpy as np
 from fluffle.aggregator.ledger.facts.personal_models import (
     Metrics,
     first_versions,
-    personal,
+    summarise_own_models,
     with_own_models,
 )
 from fluffle.aggregator.ledger.reader import LedgerReader
-from fluffle.aggregator.ledger.view import facts, measured_on, opened
+from fluffle.aggregator.ledger.view import measured_on, open_ledger, read_run_facts
 from fluffle.results.clients_file import TEST, stored_rows
 from fluffle.schemas import UserError
 from fluffle.schemas.messages import VALIDATION
@@ -46,7 +46,7 @@ _ENOUGH = 0.95
 
 
 @dataclass(frozen=True)
-class Result:
+class ScopedResult:
     """The metrics by which a run is judged."""
 
     #: What ``accuracy`` and ``loss`` describe.
@@ -81,7 +81,7 @@ class Result:
         is_measured = any(name in metrics for metrics in self.by_version.values())
         return name if is_measured and self.measured_on not in BY_CLIENT else "accuracy"
 
-    def at_its_ends(self) -> Result:
+    def at_its_ends(self) -> ScopedResult:
         """Returns only the first and the last evaluation, for a table of thousands of runs."""
         versions = sorted(self.by_version)
         return replace(
@@ -101,9 +101,9 @@ def are_compared_by_client(folders: Sequence[Path]) -> bool:
     return len(folders) > 1 and any(map(_has_own_models, folders))
 
 
-def result_of(ledger: LedgerReader, by_client: bool = False) -> Result:
+def result_of(ledger: LedgerReader, by_client: bool = False) -> ScopedResult:
     """Returns the run's result. by_client: whether to use that measure, if the run has it."""
-    now = facts(ledger)
+    now = read_run_facts(ledger)
     stored = {version: json.loads(text) for version, text, *_ in ledger.evaluations()}
     by_version = with_own_models(ledger, stored)
     if now.evaluated_version is not None:  # the last version may have been evaluated twice
@@ -118,13 +118,15 @@ def result_of(ledger: LedgerReader, by_client: bool = False) -> Result:
             measure = OF_OWN if own else OF_GLOBAL_BY_CLIENT
             by_version = {v: _judged_by(of_clients[v], one) for v, one in by_version.items()}
     if measure != OF_OWN:
-        return Result(measure, by_version)
+        return ScopedResult(measure, by_version)
     clients = now.experiment.task.clients
     later = first_versions(ledger)[math.ceil(_ENOUGH * clients) - 1 :]
-    return Result(measure, by_version, clients - int(own["clients"]), min(later, default=None))
+    return ScopedResult(
+        measure, by_version, clients - int(own["clients"]), min(later, default=None)
+    )
 
 
-def are_alike(measures: Iterable[str]) -> bool:
+def are_comparable(measures: Iterable[str]) -> bool:
     """Returns whether results with these values of ``measured_on`` may be ranked."""
     different = set(measures)
     return len(different) < 2 or different <= BY_CLIENT
@@ -133,7 +135,7 @@ def are_alike(measures: Iterable[str]) -> bool:
 def meaning_of(measures: Iterable[str]) -> str:
     """Returns a sentence for a caption; nothing if all results have the usual meaning."""
     different = set(measures)
-    if not are_alike(different):
+    if not are_comparable(different):
         return "The results measure different things, so they are not ranked."
     if different & BY_CLIENT:
         return (
@@ -143,11 +145,11 @@ def meaning_of(measures: Iterable[str]) -> str:
     return ""
 
 
-def doubts_about(results: Mapping[Path, Result], needs_curves: bool) -> list[str]:
+def comparison_caveats(results: Mapping[Path, ScopedResult], needs_curves: bool) -> list[str]:
     """Returns what limits a comparison of these runs, with the keys that would help."""
     doubts = []
     example_of = {result.measured_on: folder.name for folder, result in results.items()}
-    if not are_alike(example_of):
+    if not are_comparable(example_of):
         listed = "; ".join(f"{name}: {measure}" for measure, name in example_of.items())
         remedy = " To compare by client, set evaluation.by_client = true for all runs."
         doubts.append(
@@ -160,10 +162,10 @@ def doubts_about(results: Mapping[Path, Result], needs_curves: bool) -> list[str
             "to a target. To get them, set evaluation.by_client = true and evaluation.test = "
             "'always'. To keep the same training examples, also set task.validation."
         )
-    return [*doubts, *_doubts_about_clients(results, needs_curves)] if len(results) > 1 else doubts
+    return [*doubts, *_client_caveats(results, needs_curves)] if len(results) > 1 else doubts
 
 
-def _doubts_about_clients(results: Mapping[Path, Result], needs_curves: bool) -> list[str]:
+def _client_caveats(results: Mapping[Path, ScopedResult], needs_curves: bool) -> list[str]:
     doubts = []
     worst = max(results, key=lambda folder: results[folder].missing_clients)
     if missing := results[worst].missing_clients:
@@ -191,8 +193,11 @@ def _doubts_about_clients(results: Mapping[Path, Result], needs_curves: bool) ->
 
 
 def _has_own_models(folder: Path) -> bool:
-    with suppress(UserError), opened(folder) as ledger:  # the next reader reports a damaged run
-        return "experiment" in ledger.meta and personal(ledger) is not None
+    with (
+        suppress(UserError),
+        open_ledger(folder) as ledger,
+    ):  # the next reader reports a damaged run
+        return "experiment" in ledger.meta and summarise_own_models(ledger) is not None
     return False
 
 

@@ -14,12 +14,12 @@ from typing import Any
 
 from filelock import FileLock, Timeout
 
-from fluffle.aggregator.ledger.disk import cannot_write, make_folder
+from fluffle.aggregator.ledger.disk import make_folder, write_error
 from fluffle.aggregator.ledger.orphan_files import refuse_without_run
 from fluffle.aggregator.ledger.reader import LEDGER, NoRun
 from fluffle.aggregator.ledger.rollback import ROLLBACK
-from fluffle.aggregator.ledger.summary import SUMMARY, not_begun, summarise
-from fluffle.aggregator.ledger.view import opened
+from fluffle.aggregator.ledger.summary import SUMMARY, empty_summary, summarise
+from fluffle.aggregator.ledger.view import open_ledger
 from fluffle.helper.service import FOLDER as HELPER
 from fluffle.schemas import UserError
 from fluffle.worker.services.client_state_store import STATES
@@ -94,7 +94,7 @@ def locked(folder: Path) -> Iterator[None]:
             "or choose another --out."
         ) from None
     except OSError as error:
-        raise cannot_write(folder, error) from error
+        raise write_error(folder, error) from error
     with lock:
         yield
 
@@ -106,10 +106,10 @@ def read_summary(folder: Path, peak_rss_mb: float, led: bool = True) -> dict[str
     another process may still work on it.
     """
     try:
-        with opened(folder) as ledger:
+        with open_ledger(folder) as ledger:
             summary = summarise(ledger)
     except NoRun:  # stopped while another aggregator led
-        summary = not_begun()
+        summary = empty_summary()
     summary |= {"peak_rss_mb": peak_rss_mb, "folder": str(folder)}
     if led and summary["status"] == "running":
         summary["status"] = "stopped"

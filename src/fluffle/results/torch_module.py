@@ -74,14 +74,14 @@ def _freeze_as_in_run(model: Any, plan: Plan, sent: Tensors, file: Path) -> None
     come from the run's file with the whole model, if there is one.
     """
     from fluffle.worker.tasks.named_arrays import tensor_name
-    from fluffle.worker.training.weight_selection import grouped
+    from fluffle.worker.training.weight_selection import assign_groups
 
     if FROZEN in sent and file.exists():
         from safetensors.torch import load_file
 
         model.load_state_dict(load_file(file), strict=False)  # the hash shows whether they fit
     keys = {key: id(tensor) for key, tensor in model.state_dict(keep_vars=True).items()}
-    groups = grouped(plan.weights or WeightsTable(), keys)
+    groups = assign_groups(plan.weights or WeightsTable(), keys)
     trained = {
         id(one) for key, one in model.named_parameters() if tensor_name("trainable", key) in sent
     }

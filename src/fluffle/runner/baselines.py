@@ -14,23 +14,23 @@ from pathlib import Path
 import numpy as np
 
 from fluffle.aggregator.ledger.facts.client_contributions import client_rows
-from fluffle.aggregator.ledger.provenance import change_of
-from fluffle.aggregator.ledger.view import Facts, facts, opened, recorded
+from fluffle.aggregator.ledger.provenance import describe_change
+from fluffle.aggregator.ledger.view import RunFacts, open_ledger, read_run_facts, read_run_meta
 from fluffle.aggregator.run_context import RunContext
 from fluffle.results.baselines import ALONE, FEDERATED, POOLED, Baseline, Baselines, Metrics
 from fluffle.results.client_results import has_results_by_client, measure_clients
-from fluffle.results.model_loading import Places, last_stage, plan_of_run
+from fluffle.results.model_loading import SourcePaths, last_stage, plan_of_run
 from fluffle.results.paper_tables import TRAINED_AS
-from fluffle.runner.initial_weights import began_with, fitted, initial_weights
-from fluffle.runner.launch import described, expect_run_in
+from fluffle.runner.initial_weights import conform_to_model, has_same_initial, initial_weights
+from fluffle.runner.launch import expect_run_in, with_descriptions
 from fluffle.schemas import Plan, Tensors, UserError
 from fluffle.tabular.rows import Row
 from fluffle.worker.engines.dry_run import check
 from fluffle.worker.engines.registry import make_trainer
 from fluffle.worker.engines.runtime import configure
-from fluffle.worker.files.reading_summary import several
-from fluffle.worker.services.turn_answers import defined, numbers
-from fluffle.worker.tasks.pooled_baseline import CannotPool, pooled
+from fluffle.worker.files.reading_summary import format_count
+from fluffle.worker.services.turn_answers import defined_metrics, sanitise_metrics
+from fluffle.worker.tasks.pooled_baseline import CannotPool, pool_clients
 from fluffle.worker.tasks.registry import data_at, load_task, prepare, users_code
 from fluffle.worker.training.interface import Job, Scope, TrainingResult
 from fluffle.worker.training.local_baseline import plan_alone, train_alone
@@ -47,7 +47,7 @@ _ON_ALL_EXAMPLES = (
 
 
 @dataclass(frozen=True)
-class Wanted:
+class BaselineOptions:
     """What the user has chosen, as in ``fl.baselines``."""
 
     clients: int
@@ -64,10 +64,10 @@ class Wanted:
             raise UserError(f"there is no data at {self.data}")
 
 
-def check_has_baselines(folder: Path, wanted: Wanted) -> None:
+def check_has_baselines(folder: Path, wanted: BaselineOptions) -> None:
     """Raises: UserError if the run in this folder cannot get baselines."""
-    with opened(folder) as ledger:
-        run = facts(ledger)
+    with open_ledger(folder) as ledger:
+        run = read_run_facts(ledger)
         needs_initial = ledger.began_with_file()
     experiment = run.experiment
     if experiment.residents:
@@ -87,17 +87,17 @@ def check_has_baselines(folder: Path, wanted: Wanted) -> None:
     raise UserError(f"The run in {folder} gets no baselines, because {why}.")
 
 
-def train_baselines(folder: Path, wanted: Wanted) -> list[Row]:
+def train_baselines(folder: Path, wanted: BaselineOptions) -> list[Row]:
     """Train and store a run's baselines. Returns a row with the metrics of the run, and one for
     each baseline.
     """
-    with opened(folder) as ledger:
-        run = facts(ledger)
+    with open_ledger(folder) as ledger:
+        run = read_run_facts(ledger)
         last_sha256 = ledger.hashes()[-1]
         trained = [row["client"] for row in client_rows(ledger) if row["updates"]]
     expect_run_in(folder)
     configure(1, run.experiment.training.engine)  # before code that may import the engine
-    with plan_of_run(folder, Places(data=wanted.data)) as plan, data_at(plan.data):
+    with plan_of_run(folder, SourcePaths(data=wanted.data)) as plan, data_at(plan.data):
         assert plan.code is not None
         context = RunContext(run.experiment, folder, code=plan.code)
         prepare(plan.task.name, lambda *progress: None, plan.code)
@@ -117,7 +117,7 @@ def train_baselines(folder: Path, wanted: Wanted) -> list[Row]:
     return [{"run": str(folder), TRAINED_AS: kind} | metrics for kind, metrics in kinds.items()]
 
 
-def _pooled_turns(run: Facts) -> int:
+def _pooled_turns(run: RunFacts) -> int:
     """Returns the turns in which one client with all examples does the work of all updates."""
     if run.experiment.training.steps:  # a turn is equally long with any number of examples
         return run.counted
@@ -132,8 +132,8 @@ def _sample(clients: list[str], most: int, seed: int) -> list[str]:
 def check_unchanged(run: RunContext, results: str) -> None:
     """Raises: UserError if these results would get another task or other data than the run."""
     check(run.experiment, run.code)  # reads the data, and only what was read is described
-    run = described(replace(run, description=last_stage(run.folder).data))
-    if change := change_of(run, recorded(run.folder)):
+    run = with_descriptions(replace(run, description=last_stage(run.folder).data))
+    if change := describe_change(run, read_run_meta(run.folder)):
         raise UserError(f"{change}, because {results} need the run's task and data.")
 
 
@@ -143,8 +143,8 @@ def _given_start(run: RunContext, initial: Path | Tensors | None) -> Tensors | N
         return None
     if not isinstance(initial, Mapping):
         initial = initial_weights(initial, run.experiment, run.code)
-    weights = fitted(initial, run.experiment, run.code)
-    if not began_with(replace(run, initial=weights)):
+    weights = conform_to_model(initial, run.experiment, run.code)
+    if not has_same_initial(replace(run, initial=weights)):
         raise UserError(f"--initial: the run in {run.folder} began with other weights.")
     return weights
 
@@ -175,7 +175,7 @@ class _Trainings:
         return found
 
     def _alone(self, client: str, turns: int) -> Baseline:
-        _log.info(f"{ALONE}: client {client} trains {several(turns, 'turn')}")
+        _log.info(f"{ALONE}: client {client} trains {format_count(turns, 'turn')}")
         return self._measured(self._trained(client, turns), turns, [client])
 
     def pooled(self, client: str, turns: int) -> Baseline | None:
@@ -183,9 +183,9 @@ class _Trainings:
 
         client: gets all examples. The task's code must work for this client.
         """
-        _log.info(f"{POOLED}: the examples of all clients train {several(turns, 'turn')}")
+        _log.info(f"{POOLED}: the examples of all clients train {format_count(turns, 'turn')}")
         try:
-            with pooled(self._task):
+            with pool_clients(self._task):
                 result = self._trained(client, turns)
             return self._measured(result, turns, [*map(str, range(self._task.clients))])
         except CannotPool as why:
@@ -212,4 +212,4 @@ class _Trainings:
 
 
 def _finite(metrics: Metrics) -> Metrics:
-    return defined(numbers(metrics))
+    return defined_metrics(sanitise_metrics(metrics))

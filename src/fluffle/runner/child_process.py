@@ -22,7 +22,7 @@ from fluffle.schemas.codec import pack, unpack
 Answer = tuple[dict[str, Any], Tensors]
 
 
-def apart(
+def call_in_subprocess(
     function: Callable[..., Answer], experiment: Experiment, code: Path, *words: str
 ) -> Answer:
     """Returns ``function(experiment, *words)``. code: the folder of the experiment's files.
@@ -51,12 +51,12 @@ def apart(
 
 def _answer(module: str, name: str, *words: str) -> Answer:
     from fluffle.worker.engines.runtime import configure
-    from fluffle.worker.tasks.registry import use
+    from fluffle.worker.tasks.registry import set_local_task
 
     try:
         experiment = Experiment.stored(sys.stdin.read())
         configure(1, experiment.training.engine)
-        use()
+        set_local_task()
         answer: Answer = getattr(importlib.import_module(module), name)(experiment, *words)
     except UserError as error:
         return {"error": str(error)}, {}

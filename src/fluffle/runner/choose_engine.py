@@ -24,9 +24,9 @@ from typing import Any
 
 from pydantic import ValidationError
 
-from fluffle.aggregator.ledger.view import recorded
+from fluffle.aggregator.ledger.view import read_run_meta
 from fluffle.plugins import user_code
-from fluffle.runner.child_process import Answer, apart
+from fluffle.runner.child_process import Answer, call_in_subprocess
 from fluffle.schemas import Experiment, Plan, UserError
 from fluffle.worker.engines.dry_run import check
 from fluffle.worker.engines.interface import Engine
@@ -38,7 +38,7 @@ _log = logging.getLogger(__name__)
 _FOR_TORCH = "the task is a TorchTask"
 
 
-def resolved(experiment: Experiment, folder: Path, code: Path) -> tuple[Experiment, str]:
+def resolve_engine(experiment: Experiment, folder: Path, code: Path) -> tuple[Experiment, str]:
     """Replace ``engine = "auto"`` by the chosen engine. Also returns the reason, for
     ``log_choice``, or "" if there was nothing to choose.
 
@@ -60,8 +60,8 @@ def resolved(experiment: Experiment, folder: Path, code: Path) -> tuple[Experime
 
 
 def log_choice(experiment: Experiment, why: str, code: Path) -> None:
-    """Log the engine that ``resolved`` has chosen. Only the task's file tells whether it has a
-    ``TorchTask``, so call this when the file may be loaded.
+    """Log the engine that ``resolve_engine`` has chosen. Only the task's file tells whether it has
+    a ``TorchTask``, so call this when the file may be loaded.
     """
     engine = engine_of(experiment.training)
     if engine is DEFAULT and engine_of_class(task_class(experiment.task.name, code)) is TORCH:
@@ -84,7 +84,7 @@ def with_engine(experiment: Experiment, engine: str) -> Experiment:
     return experiment.model_copy(update={"training": checked.training})
 
 
-def keeping_state(experiment: Experiment, folder: Path) -> Experiment:
+def resolve_keep_state(experiment: Experiment, folder: Path) -> Experiment:
     """Set ``keep_state = true`` if the experiment's algorithm may keep a state for each client.
 
     Nothing changes if ``keep_state`` is set, or if the run in this folder began without it.
@@ -101,14 +101,14 @@ def _is_known_as_torch(task: str) -> bool:
     """A user's file is not loaded here, because it might import Keras before the engine is chosen.
     If it has a TorchTask, all other engines refuse it.
     """
-    kind = user_code.registered(task, "task") or TASKS.get(task)
+    kind = user_code.find_local_class(task, "task") or TASKS.get(task)
     return isinstance(kind, type) and engine_of_class(kind) is TORCH
 
 
 def _training_of(folder: Path) -> dict[str, Any] | None:
     """Returns the table ``[training]`` of the run in this folder; None if there is no run."""
     with suppress(KeyError, ValueError):  # opening the run reports the problem
-        training: dict[str, Any] = json.loads(recorded(folder)["experiment"])["training"]
+        training: dict[str, Any] = json.loads(read_run_meta(folder)["experiment"])["training"]
         return training
     return None
 
@@ -137,7 +137,7 @@ def _objection(engine: Engine, experiment: Experiment, code: Path) -> str | None
             "class that is defined in this process"
         )
     try:
-        apart(_check_engine, with_engine(experiment, engine.name), code)
+        call_in_subprocess(_check_engine, with_engine(experiment, engine.name), code)
     except UserError as error:
         return str(error)
     except ChildProcessError as error:

@@ -11,7 +11,9 @@ from fluffle.worker.engines.process_capacity import process_capacity
 from fluffle.worker.engines.registry import engine_for
 
 
-def affordable(placement: Placement, experiment: Experiment, code: Path, clock: str) -> Placement:
+def limit_processes(
+    placement: Placement, experiment: Experiment, code: Path, clock: str
+) -> Placement:
     """Returns the placement with no more processes for its slots than fit into memory and GPUs.
 
     Call this function after the checks, when this process is as large as the others will be.

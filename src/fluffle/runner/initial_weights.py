@@ -18,15 +18,15 @@ from pathlib import Path
 import numpy as np
 
 from fluffle.aggregator.coordinator.admission import check_initial
-from fluffle.aggregator.ledger.view import opened, recorded
+from fluffle.aggregator.ledger.view import open_ledger, read_run_meta
 from fluffle.aggregator.run_context import RunContext
 from fluffle.aggregator.strategies.base import model_of
 from fluffle.aggregator.strategies.registry import make_strategy
-from fluffle.base.command_lines import to_install
+from fluffle.base.command_lines import install_command
 from fluffle.base.logs import as_python_warnings
 from fluffle.plugins import user_code
-from fluffle.plugins.registry import usual_code
-from fluffle.runner.child_process import Answer, apart
+from fluffle.plugins.registry import default_code_folder
+from fluffle.runner.child_process import Answer, call_in_subprocess
 from fluffle.schemas import Experiment, Plan, Tensors, UserError
 from fluffle.schemas.codec import unpack
 from fluffle.schemas.metadata.table_encoding import ENCODING_SUFFIX, Encoding
@@ -38,7 +38,7 @@ from fluffle.worker.engines.model_files import names_adapter
 from fluffle.worker.tasks.named_arrays import (
     STATE_DICT_FILES,
     as_tensor,
-    from_user,
+    from_user_arrays,
     own_array,
     own_arrays,
     own_name,
@@ -53,14 +53,15 @@ _OTHERS = ("server/", "personal/", "own/")
 def initial_weights(path: Path, experiment: Experiment, code: Path | None = None) -> Tensors:
     """Read the weights of version 0 from a file. Log which weights a framework's file lacks.
 
-    code: as for ``fitted``. Raises: UserError if the file cannot be read, or if nothing fits.
+    code: as for ``conform_to_model``. Raises: UserError if the file cannot be read, or if nothing
+    fits.
     """
     if path.is_dir() and not names_adapter(path):
         raise UserError(f"--initial: {path} is a folder, but no adapter of PEFT. Name a file.")
     if not path.exists():
         raise UserError(f"--initial: there is no file {path}")
     if names_adapter(path) or path.suffix in (".keras", *STATE_DICT_FILES):
-        return _from_framework(path, experiment, code or usual_code())
+        return _from_framework(path, experiment, code or default_code_folder())
     if path.suffix == ".h5":
         raise UserError(
             f"--initial {path}: this file does not contain the names of layers. Save the whole "
@@ -75,7 +76,7 @@ def initial_weights(path: Path, experiment: Experiment, code: Path | None = None
     except (OSError, ValueError, zipfile.BadZipFile) as error:
         raise UserError(f"Cannot read weights from {path}: {error}") from error
     weights = {k.removeprefix("model/"): a for k, a in found.items() if not k.startswith(_OTHERS)}
-    weights = from_user(weights, f"--initial {path}")
+    weights = from_user_arrays(weights, f"--initial {path}")
     check_initial(weights)
     return weights
 
@@ -100,7 +101,7 @@ def warn_of_other_inputs(path: Path, run: RunContext) -> None:
             )
 
 
-def scaled_as(model: Path, experiment: Experiment) -> Experiment:
+def with_model_scales(model: Path, experiment: Experiment) -> Experiment:
     """Returns the experiment, whose declared columns keep the scales of its first model."""
     if not features_of(columns := experiment.task.columns or ()):
         return experiment
@@ -130,7 +131,7 @@ def _expected_by(model: Path) -> Description:
     return Description()
 
 
-def fitted(weights: Tensors, experiment: Experiment, code: Path | None = None) -> Tensors:
+def conform_to_model(weights: Tensors, experiment: Experiment, code: Path | None = None) -> Tensors:
     """Build the task's model in this process; returns these weights with the model's dtypes.
 
     code: the folder of the experiment's files. Default: ``FLUFFLE_TASK``. Raises: UserError if
@@ -143,7 +144,7 @@ def fitted(weights: Tensors, experiment: Experiment, code: Path | None = None) -
     _warn("--initial", said)
     first = make_trainer(plan).initial()
     ours = spec({name: own_array(name, tensor) for name, tensor in first.items()})
-    weights = _in_groups_of(first, from_user(weights, "--initial"))
+    weights = _in_groups_of(first, from_user_arrays(weights, "--initial"))
     as_ours = {}
     for name in [*ours, *weights]:
         array = weights.get(name)
@@ -175,20 +176,20 @@ def _in_groups_of(model: Tensors, weights: Tensors) -> Tensors:
     return {names.get(key, name): array for name, (key, array) in given}
 
 
-def check_began_with(run: RunContext) -> None:
+def check_same_initial(run: RunContext) -> None:
     """Raises: UserError if the run in the folder began with other weights than ``--initial``."""
-    if not began_with(run):
+    if not has_same_initial(run):
         raise UserError(
             f"--initial: the run in {run.folder} began with other weights. Continue the run "
             "without --initial, or choose another --out."
         )
 
 
-def began_with(run: RunContext) -> bool:
+def has_same_initial(run: RunContext) -> bool:
     """Returns False if the run in the folder began with other weights than ``run.initial``."""
-    if run.initial is None or not recorded(run.folder):
+    if run.initial is None or not read_run_meta(run.folder):
         return True
-    with opened(run.folder) as ledger:
+    with open_ledger(run.folder) as ledger:
         began = ledger.hashes()[:1]
     if not began:
         return True
@@ -199,17 +200,17 @@ def began_with(run: RunContext) -> bool:
 
 
 def _from_framework(path: Path, experiment: Experiment, code: Path) -> Tensors:
-    if user_code.registered(experiment.task.name, "task") is not None:
+    if user_code.find_local_class(experiment.task.name, "task") is not None:
         head, tensors = _transferred(experiment, str(path), code)
     elif path.suffix == ".keras" and importlib.util.find_spec("tensorflow") is None:
         raise UserError(
-            f"--initial {path}: reading a Keras model needs TensorFlow: {to_install('cpu')}. "
+            f"--initial {path}: reading a Keras model needs TensorFlow: {install_command('cpu')}. "
             "Or use --initial with a .npz from `fluffle export`, or with a file "
             "from a run's weights folder."
         )
     else:
         try:
-            head, tensors = apart(_transferred, experiment, code, str(path))
+            head, tensors = call_in_subprocess(_transferred, experiment, code, str(path))
         except UserError as error:
             raise UserError(f"--initial: {error}") from None
         except ChildProcessError as error:

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from fluffle.monitor.terminal_display import Display
     from fluffle.monitor.tracking import Tracker
     from fluffle.worker.datasets.recipe import Progress
-    from fluffle.worker.engines.trainer_reuse import Trainers
+    from fluffle.worker.engines.trainer_reuse import TrainerPool
 
 _log = logging.getLogger(__name__)
 
@@ -37,7 +37,7 @@ def launch(
     *,
     initial: Path | Tensors | None = None,
     trackers: Sequence[Tracker] = (),
-    shared: Trainers | None = None,
+    shared: TrainerPool | None = None,
 ) -> dict[str, Any]:
     """Start or resume a run together with its workers, as ``fluffle run`` does. Returns the
     summary.
@@ -48,23 +48,23 @@ def launch(
     from fluffle.runner.services import run_here
 
     with _as_before(run) as run:
-        run, placement = checked(run, placement, display.fetching, initial, shared is not None)
+        run, placement = prepare_run(run, placement, display.fetching, initial, shared is not None)
         if shared is None:
             _warn_if_not_compared(run)
         return run_here(run, display, placement, trackers, shared)
 
 
 @contextmanager
-def same_task(run: RunContext, placement: Placement) -> Iterator[None]:
+def reuse_task(run: RunContext, placement: Placement) -> Iterator[None]:
     """Inside this context, the process can use the task of a run that is not launched again.
     Raises: UserError if the task no longer does what it did in this run.
     """
     from fluffle.aggregator.ledger.provenance import check_unchanged
-    from fluffle.aggregator.ledger.view import recorded
+    from fluffle.aggregator.ledger.view import read_run_meta
 
     with _as_before(run) as run:
-        run, _ = checked(run, placement, lambda *_: None, None, in_sweep=True)
-        check_unchanged(run, recorded(run.folder), version=1)
+        run, _ = prepare_run(run, placement, lambda *_: None, None, in_sweep=True)
+        check_unchanged(run, read_run_meta(run.folder), version=1)
         yield
 
 
@@ -89,16 +89,16 @@ def _as_before(run: RunContext) -> Iterator[RunContext]:
     from fluffle.aggregator.ledger.experiment_record import first_start
     from fluffle.results.model_loading import last_stage
     from fluffle.worker.data.stored_readings import reading_as
-    from fluffle.worker.tasks.registry import given_data, use
+    from fluffle.worker.tasks.registry import given_data, set_local_task
 
-    use()
+    set_local_task()
     earlier = last_stage(run.folder).data
     started = first_start(run.folder)
     with reading_as(earlier, run.experiment.task.name, given_data() or run.code, started):
         yield replace(run, description=earlier)
 
 
-def checked(
+def prepare_run(
     run: RunContext,
     placement: Placement,
     fetching: Progress,
@@ -115,11 +115,11 @@ def checked(
     from fluffle.aggregator.strategies.registry import make_strategy
     from fluffle.plugins.code_files import files_of
     from fluffle.results.run_folders import check_folder
-    from fluffle.runner.choose_engine import keeping_state, log_choice, resolved
-    from fluffle.runner.default_process_count import affordable
+    from fluffle.runner.choose_engine import log_choice, resolve_engine, resolve_keep_state
+    from fluffle.runner.default_process_count import limit_processes
     from fluffle.runner.initial_weights import (
-        check_began_with,
-        fitted,
+        check_same_initial,
+        conform_to_model,
         initial_weights,
         warn_of_other_inputs,
     )
@@ -140,7 +140,7 @@ def checked(
     # Fail now if the strategy cannot be loaded.
     make_strategy(experiment, code, is_earlier=run.description.read_as is not None)
     check_folder(folder)
-    experiment, why_engine = resolved(experiment, folder, code)
+    experiment, why_engine = resolve_engine(experiment, folder, code)
     is_chosen = bool(placement.slots)
     placement = placement.with_slots(experiment, run.clock)
     configure(placement.slots, experiment.training.engine)  # before code that may import the engine
@@ -156,13 +156,13 @@ def checked(
     if "kind" in experiment.partition.model_fields_set:
         _log.info("Partition: %s", describe(experiment.partition))
     if check_algorithm(experiment.training, code):
-        experiment = keeping_state(experiment, folder)
+        experiment = resolve_keep_state(experiment, folder)
     with as_python_warnings():
         check(experiment, code)
     if not is_chosen:
-        placement = affordable(placement, experiment, code, run.clock)
+        placement = limit_processes(placement, experiment, code, run.clock)
     warn_if_unstable(experiment, placement.at_once(experiment, run.clock))
-    run = described(replace(run, experiment=experiment, code=code, data=given_data()))
+    run = with_descriptions(replace(run, experiment=experiment, code=code, data=given_data()))
     check_measuring(run)
     engine = engine_for(Plan.of(experiment, "delta", code=code))
     if engine.may_use_tensorflow:
@@ -172,9 +172,9 @@ def checked(
         if not isinstance(initial, Mapping):
             warn_of_other_inputs(initial, run)
             initial = initial_weights(initial, experiment, code)
-        run = replace(run, initial=fitted(initial, experiment, code))
+        run = replace(run, initial=conform_to_model(initial, experiment, code))
         engine.free_models()  # other processes may train
-        check_began_with(run)
+        check_same_initial(run)
     _check_frozen(run)
     return run, placement
 
@@ -183,16 +183,16 @@ def _check_frozen(run: RunContext) -> None:
     """Raises: UserError if a run would continue with other frozen weights. Its first training would
     notice them, too, but the folder has changed by then.
     """
-    from fluffle.aggregator.ledger.provenance import change_of
-    from fluffle.aggregator.ledger.view import opened, recorded
+    from fluffle.aggregator.ledger.provenance import describe_change
+    from fluffle.aggregator.ledger.view import open_ledger, read_run_meta
     from fluffle.results.export import read_weights
     from fluffle.worker.engines.registry import engine_for
 
-    meta = recorded(run.folder)
-    if "experiment" not in meta or change_of(run, meta):  # a change has its own message
+    meta = read_run_meta(run.folder)
+    if "experiment" not in meta or describe_change(run, meta):  # a change has its own message
         return
     try:
-        with opened(run.folder) as ledger:
+        with open_ledger(run.folder) as ledger:
             last = read_weights(ledger, "last")
     except UserError:  # the start repairs or reports a damaged folder
         return
@@ -220,16 +220,16 @@ def expect_run_in(folder: Path | None) -> None:
     before any code of the user, which may import TensorFlow.
     """
     from fluffle.aggregator.ledger.provenance import stages_of
-    from fluffle.aggregator.ledger.view import recorded
+    from fluffle.aggregator.ledger.view import read_run_meta
     from fluffle.worker.engines import onednn
 
-    if folder and folder.is_dir() and (stages := stages_of(folder, recorded(folder))):
+    if folder and folder.is_dir() and (stages := stages_of(folder, read_run_meta(folder))):
         onednn.keep(stages[-1].onednn)
     else:
         onednn.expect_new_run()
 
 
-def described(run: RunContext) -> RunContext:
+def with_descriptions(run: RunContext) -> RunContext:
     """Returns the run with the description of a user's data, the layers of the user's model, and
     what the user's task does on a trial batch.
     """

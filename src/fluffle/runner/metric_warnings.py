@@ -10,12 +10,12 @@ from typing import Any
 
 import numpy as np
 
-from fluffle.aggregator.ledger.view import facts, opened, recorded
+from fluffle.aggregator.ledger.view import open_ledger, read_run_facts, read_run_meta
 from fluffle.aggregator.run_context import RunContext
 from fluffle.base.logs import as_python_warnings
 from fluffle.schemas import Plan, UserError
 from fluffle.schemas.metrics.criterion import criterion_of
-from fluffle.worker.checks.held_out import check_auc_can_decide, doubts_about_parts
+from fluffle.worker.checks.held_out import check_auc_can_decide, held_out_warnings
 from fluffle.worker.checks.logger import log
 from fluffle.worker.data.nested_arrays import labels_of
 from fluffle.worker.engines.registry import engine_for
@@ -35,14 +35,14 @@ def check_measuring(run: RunContext) -> None:
     task._fluffle_fold.check_followed()
     is_own = type(task) not in TASKS.values()
     has_categories = isinstance(task, LanguageTask) and not task.material.classes
-    meta = recorded(run.folder)
+    meta = read_run_meta(run.folder)
     if (
         "experiment" not in meta
         and criterion_of(run.experiment.experiment.best_by, {}).name == "auc"
     ):
         check_auc_can_decide(task)
     with as_python_warnings():
-        for doubt in doubts_about_parts(task) if is_own and not has_categories else ():
+        for doubt in held_out_warnings(task) if is_own and not has_categories else ():
             _log.warning("%s", doubt)
         if not log.isEnabledFor(logging.WARNING):  # the rest is the same in all runs of a sweep
             return
@@ -72,8 +72,8 @@ def _name_positive_class(plan: Plan, task: Task) -> None:
 
 
 def _warn_of_new_metrics(run: RunContext, metrics: Mapping[str, Any]) -> None:
-    with opened(run.folder) as ledger:
-        measured = [*map(_letters, facts(ledger).metrics)]
+    with open_ledger(run.folder) as ledger:
+        measured = [*map(_letters, read_run_facts(ledger).metrics)]
     # A metric's results may have longer names, such as validation_dice_0.
     new = [name for name in metrics if not any(_letters(name) in one for one in measured)]
     if new and measured:

@@ -7,33 +7,33 @@ from contextlib import ExitStack
 
 from fluffle.aggregator.ledger.experiment_record import first_start
 from fluffle.aggregator.ledger.provenance import named_classes
-from fluffle.aggregator.ledger.view import recorded
+from fluffle.aggregator.ledger.view import read_run_meta
 from fluffle.aggregator.run_context import RunContext
-from fluffle.aggregator.strategies.base import asks_of
+from fluffle.aggregator.strategies.base import default_algorithm
 from fluffle.aggregator.strategies.registry import make_strategy
 from fluffle.broker import Broker
-from fluffle.broker.admin.permissions import of_pool_worker
+from fluffle.broker.admin.permissions import pool_worker_rights
 from fluffle.broker.rabbitmq.broker import RabbitMQBroker
 from fluffle.broker.topology import Topology
 from fluffle.hosts.group import Hosts
 from fluffle.hosts.job import check_states_travel, job_for
-from fluffle.hosts.preflight import Expected
+from fluffle.hosts.preflight import HostRequirements
 from fluffle.hosts.tunnel import Tunnel
 from fluffle.monitor.terminal_display import Display
 from fluffle.results.model_loading import last_stage
 from fluffle.results.run_folders import NODE
 from fluffle.runner.placement import Placement, private_node
-from fluffle.runner.workers import Threads
+from fluffle.runner.workers import WorkerThreads
 from fluffle.schemas import Experiment, Plan
 
 #: The hosts' user on the private node.
 _USER = "worker"
 
 
-class OnHosts:
+class HostWorkers:
     """The workers on a run's hosts, and the evaluator in this process."""
 
-    def __init__(self, hosts: Hosts, evaluator: Threads) -> None:
+    def __init__(self, hosts: Hosts, evaluator: WorkerThreads) -> None:
         self._hosts = hosts
         self._evaluator = evaluator
 
@@ -62,12 +62,12 @@ def connect_hosts(
     Returns only when a host is ready, because the run's deadlines must not count an installation.
     """
     # The run's own helper has no key yet, but any key shows that updates are masked.
-    asks = asks_of(make_strategy(run.experiment, run.code))
+    asks = default_algorithm(make_strategy(run.experiment, run.code))
     check_states_travel(Plan.of(run.experiment, "delta", asks, helper_key="0" * 64))
     password = secrets.token_hex(24)
-    rights = of_pool_worker(Topology(placement.federation))
+    rights = pool_worker_rights(Topology(placement.federation))
     node = private_node(run.experiment, run.folder / NODE, {_USER: (password, rights)})
-    expected = Expected(
+    expected = HostRequirements(
         plan=_plan_of(run),
         description=run.description,
         earlier=last_stage(run.folder).data,
@@ -99,12 +99,12 @@ def _plan_of(run: RunContext) -> Plan:
     """Returns the plan that the workers will get. Only the helper's key is not known yet."""
     is_earlier = run.description.read_as is not None
     strategy = make_strategy(run.experiment, run.code, is_earlier=is_earlier)
-    return Plan.of(run.experiment, strategy.sends, asks_of(strategy), "0" * 64, run.code)
+    return Plan.of(run.experiment, strategy.sends, default_algorithm(strategy), "0" * 64, run.code)
 
 
 def _is_over(run: RunContext) -> bool:
     """Returns whether the folder has a finished run with the same limits."""
-    meta = recorded(run.folder)
+    meta = read_run_meta(run.folder)
     if meta.get("status") != "finished" or "experiment" not in meta:
         return False
     return Experiment.stored(meta["experiment"]).experiment == run.experiment.experiment

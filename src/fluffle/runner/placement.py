@@ -144,15 +144,15 @@ class Placement:
         needs_processes = self.slots > 1 and engine_for(plan).needs_own_process
         if not (self.workers or needs_processes or self.cluster is not None):
             return None
-        from fluffle.simulation.remote_slots import spread
-        from fluffle.worker.services.slot_processes import warn_of_turns
+        from fluffle.simulation.remote_slots import make_run_executor
+        from fluffle.worker.services.slot_processes import warn_no_processes
 
         try:
-            return spread(run, self.slots, self.cluster)
+            return make_run_executor(run, self.slots, self.cluster)
         except UserError as error:
             if self.workers or self.cluster is not None:
                 raise
-            warn_of_turns(error)
+            warn_no_processes(error)
             return None
 
     def connect(self, experiment: Experiment, node: Path, stack: ExitStack) -> tuple[Broker, str]:
@@ -177,13 +177,13 @@ def private_node(
     experiment: Experiment, folder: Path, users: Mapping[str, tuple[str, Rights]] | None = None
 ) -> Node:
     """Returns the run's own server, which the caller starts. users: as for ``Node``."""
-    from fluffle.aggregator.ledger.disk import cannot_write
+    from fluffle.aggregator.ledger.disk import write_error
     from fluffle.broker.admin import consumer_timeout
     from fluffle.broker.admin.private_server import Node
 
     _log.info("Starting a private RabbitMQ node …")
-    timeout = consumer_timeout.setting(consumer_timeout.needed_s(experiment))
+    timeout = consumer_timeout.timeout_setting_ms(consumer_timeout.required_timeout_s(experiment))
     try:
         return Node(folder, settings={"consumer_timeout": timeout}, users=users)
     except OSError as error:
-        raise cannot_write(folder.parent, error) from error
+        raise write_error(folder.parent, error) from error

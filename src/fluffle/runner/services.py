@@ -11,33 +11,33 @@ from contextlib import ExitStack
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-from fluffle.aggregator.ledger.disk import cannot_write, is_of_the_disk
+from fluffle.aggregator.ledger.disk import is_disk_error, write_error
 from fluffle.aggregator.ledger.experiment_record import record_device
-from fluffle.aggregator.ledger.summary import kept_summary
+from fluffle.aggregator.ledger.summary import stored_summary
 from fluffle.aggregator.run_context import RunContext
 from fluffle.aggregator.service import AggregatorService
-from fluffle.base.signals import stopping
-from fluffle.config.device_files import check_travels
-from fluffle.helper.service import check_helper_key, own_helper, working
+from fluffle.base.signals import stop_on_signal
+from fluffle.config.device_files import check_table_sizes
+from fluffle.helper.service import check_helper_key, own_helper, serve_in_thread
 from fluffle.monitor.terminal_display import Display
 from fluffle.monitor.tracking import Tracker, tracked
-from fluffle.plugins.registry import FOLDER, restored
+from fluffle.plugins.registry import FOLDER, preserve_env_var
 from fluffle.results.client_results import save_client_results
 from fluffle.results.export import save_models
 from fluffle.results.run_folders import NODE, locked, read_summary, save_summary
 from fluffle.runner.peak_memory import MemoryWatch
 from fluffle.runner.placement import Placement
-from fluffle.runner.workers import Processes, Threads, WorkerGroup
+from fluffle.runner.workers import WorkerGroup, WorkerProcesses, WorkerThreads
 from fluffle.schemas import Plan
 from fluffle.worker.engines.device_choice import device_in_use, use_device
 from fluffle.worker.engines.registry import engine_for
 from fluffle.worker.services.client_state_store import MEMORY_BYTES, STATES, ClientStates
-from fluffle.worker.services.worker import thread_of
+from fluffle.worker.services.worker import make_thread
 
 if TYPE_CHECKING:
-    from fluffle.runner.on_hosts import OnHosts
+    from fluffle.runner.on_hosts import HostWorkers
     from fluffle.simulation.virtual_run import VirtualRun
-    from fluffle.worker.engines.trainer_reuse import Trainers
+    from fluffle.worker.engines.trainer_reuse import TrainerPool
 
 _log = logging.getLogger(__name__)
 
@@ -51,13 +51,13 @@ def run_here(
     display: Display,
     placement: Placement,
     trackers: Sequence[Tracker] = (),
-    shared: Trainers | None = None,
+    shared: TrainerPool | None = None,
 ) -> dict[str, Any]:
     """Start or resume a run together with its workers. Returns the summary.
 
     shared: trainers that a sweep's runs in this process share. These runs save no Keras files.
     """
-    from fluffle.simulation.restart import settle
+    from fluffle.simulation.restart import reconcile_stopped_runs
 
     folder = run.folder
     virtual = None
@@ -80,9 +80,9 @@ def run_here(
             with tracked(service, trackers):
                 _drive(virtual or service, service, display, group)
         except OSError as error:  # from files other than the ledger, which reports its own errors
-            if not is_of_the_disk(error):
+            if not is_disk_error(error):
                 raise
-            raise cannot_write(folder, error) from error
+            raise write_error(folder, error) from error
         wall_s = time.perf_counter() - started
         for device in virtual.devices if virtual else ():
             record_device(folder, device)
@@ -92,7 +92,7 @@ def run_here(
         if service.coordinator is None and shared is None:
             _log.info(f"The run in {folder} had already finished, so nothing was trained.")
         if virtual is not None:
-            settle(folder)
+            reconcile_stopped_runs(folder)
         if shared is None and _saves_models(run, placement):
             save_models(folder, run.code)
         if _saves_models(run, placement):
@@ -101,7 +101,7 @@ def run_here(
         summary["peak_rss_mb"] = memory.peak_mb
     if virtual is None:
         return summary
-    if not virtual.busy_s and (kept := kept_summary(folder)):
+    if not virtual.busy_s and (kept := stored_summary(folder)):
         return kept  # the run had already finished
     summary["virtual_s"] = summary["wall_s"]
     train_fraction = virtual.busy_s / (wall_s * virtual.slots)
@@ -117,14 +117,14 @@ def _saves_models(run: RunContext, placement: Placement) -> bool:
 
 def _with_workers(
     run: RunContext, placement: Placement, display: Display, stack: ExitStack
-) -> tuple[AggregatorService, WorkerGroup | OnHosts]:
+) -> tuple[AggregatorService, WorkerGroup | HostWorkers]:
     """Returns the aggregator's service and its workers. ``stack`` closes what they used."""
     experiment = run.experiment
     folder = run.folder
     if placement.url != "embedded":
-        check_travels(experiment)
+        check_table_sizes(experiment)
     if placement.hosts:
-        from fluffle.runner.on_hosts import OnHosts, connect_hosts
+        from fluffle.runner.on_hosts import HostWorkers, connect_hosts
 
         broker, amqp, hosts = connect_hosts(run, placement, display, stack)
     else:
@@ -138,26 +138,26 @@ def _with_workers(
         warn_if_too_short(experiment, port)
         check_helper_key(experiment)
     elif helper := own_helper(experiment, broker, folder):
-        stack.enter_context(working(helper))
+        stack.enter_context(serve_in_thread(helper))
     service = AggregatorService(run, port, helper_key=helper.public_key if helper else None)
     evaluates = experiment.evaluation.every_updates > 0 or not experiment.task.clients
     if placement.workers and not (evaluates and placement.evaluates_here):
-        return service, Processes(replace(placement, url=amqp), evaluates, run)
+        return service, WorkerProcesses(replace(placement, url=amqp), evaluates, run)
     if amqp:  # messages do not name the folder of the experiment's files
-        stack.enter_context(restored(FOLDER))
+        stack.enter_context(preserve_env_var(FOLDER))
         os.environ[FOLDER] = str(run.code.resolve())
     # An update in a real queue must not outlive its client's state, so the state is on disk.
     states = ClientStates(folder / STATES, memory_bytes=0 if amqp else MEMORY_BYTES)
     if placement.hosts:
-        return service, OnHosts(hosts, Threads(broker, 0, evaluates, states))
+        return service, HostWorkers(hosts, WorkerThreads(broker, 0, evaluates, states))
     if placement.workers:
-        evaluator = Threads(broker, 0, evaluates, states)
-        return service, Processes(replace(placement, url=amqp), False, run, beside=evaluator)
-    return service, Threads(broker, placement.slots, evaluates, states, placement.processes)
+        evaluator = WorkerThreads(broker, 0, evaluates, states)
+        return service, WorkerProcesses(replace(placement, url=amqp), False, run, beside=evaluator)
+    return service, WorkerThreads(broker, placement.slots, evaluates, states, placement.processes)
 
 
 def _simulated(
-    run: RunContext, placement: Placement, shared: Trainers | None, stack: ExitStack
+    run: RunContext, placement: Placement, shared: TrainerPool | None, stack: ExitStack
 ) -> VirtualRun:
     """Returns the run under the virtual clock. A stopped run continues from its checkpoint."""
     from fluffle.simulation.checkpoint_schedule import chosen_interval_s
@@ -203,7 +203,7 @@ def _drive(
     job: VirtualRun | AggregatorService,
     service: AggregatorService,
     display: Display,
-    group: WorkerGroup | OnHosts | None,
+    group: WorkerGroup | HostWorkers | None,
 ) -> None:
     """Run the job in its own thread, while this thread updates the display and handles Ctrl-C.
 
@@ -211,9 +211,9 @@ def _drive(
     for another aggregator.
     """
     failure: list[BaseException] = []
-    thread = thread_of("aggregator", job.run, failure.append)
+    thread = make_thread("aggregator", job.run, failure.append)
     try:
-        with stopping(job.stop):
+        with stop_on_signal(job.stop):
             thread.start()
             while group is not None and service.coordinator is None and thread.is_alive():
                 display.show(service)
@@ -225,7 +225,7 @@ def _drive(
                 thread.join(_REFRESH_S)
                 if group is not None:
                     group.check()
-                if group is None or isinstance(group, Threads):
+                if group is None or isinstance(group, WorkerThreads):
                     _record_own_device(service)
     finally:
         job.stop()

@@ -7,7 +7,7 @@ import threading
 
 from fluffle.aggregator.run_context import RunContext
 from fluffle.base.cores import cores
-from fluffle.base.signals import Process, end, start
+from fluffle.base.signals import Process, start_process, stop_processes
 from fluffle.broker import Broker, Closed, WorkerPort
 from fluffle.plugins.registry import FOLDER
 from fluffle.runner.placement import Placement
@@ -21,13 +21,13 @@ from fluffle.worker.services.evaluator import EvaluatorService
 from fluffle.worker.services.shutdown import Shutdown
 from fluffle.worker.services.slot import SlotContext
 from fluffle.worker.services.slot_processes import SlotProcesses
-from fluffle.worker.services.worker import WorkerService, thread_of
+from fluffle.worker.services.worker import WorkerService, make_thread
 
 #: How long processes may take to stop before they are killed, in seconds.
 LEAVE_S = 20.0
 
 
-class Threads:
+class WorkerThreads:
     """Runs one worker with ``slots`` slots and one evaluator as threads of this process."""
 
     def __init__(
@@ -98,16 +98,20 @@ class Threads:
         )
 
     def _add(self, service: WorkerService | EvaluatorService) -> None:
-        thread = thread_of(type(service).__name__, service.run, self._errors.append)
+        thread = make_thread(type(service).__name__, service.run, self._errors.append)
         self._members.append((thread, service))
         thread.start()
 
 
-class Processes:
+class WorkerProcesses:
     """Runs worker processes and an evaluator process, with their logs in the run folder."""
 
     def __init__(
-        self, placement: Placement, evaluates: bool, run: RunContext, beside: Threads | None = None
+        self,
+        placement: Placement,
+        evaluates: bool,
+        run: RunContext,
+        beside: WorkerThreads | None = None,
     ) -> None:
         """beside: threads of this process, which start and stop with the processes."""
         self._beside = beside
@@ -135,7 +139,9 @@ class Processes:
         environment |= onednn.for_workers()
         for name, command in self._commands.items():
             words = [*command, "--parent", str(os.getpid())]
-            self._processes[name] = start("fluffle", words, self._logs / f"{name}.log", environment)
+            self._processes[name] = start_process(
+                "fluffle", words, self._logs / f"{name}.log", environment
+            )
         if self._beside is not None:
             self._beside.start(run_id)
 
@@ -152,10 +158,10 @@ class Processes:
 
     def stop(self) -> None:
         """Finish the trainings in progress; kill processes that take too long."""
-        end(self._processes.values(), LEAVE_S)
+        stop_processes(self._processes.values(), LEAVE_S)
         if self._beside is not None:
             self._beside.stop()
 
 
 #: The workers and the evaluator that a command has started for a run.
-WorkerGroup = Threads | Processes
+WorkerGroup = WorkerThreads | WorkerProcesses

@@ -20,7 +20,7 @@ from zipfile import ZipFile
 from fluffle.base.durable_files import sync_file, sync_folder
 from fluffle.base.hard_links import link, link_or_copy
 from fluffle.base.sizes import MIB
-from fluffle.schemas.codec import packed, unpack
+from fluffle.schemas.codec import iter_pack, unpack
 from fluffle.worker.services.client_state_store import ClientStates
 
 _IN_ARCHIVE = "clients/"
@@ -52,7 +52,9 @@ def save_states(
             archive.writestr(_share(file, stem, place, earlier.get(stem)), b"")
         elif (tensors := states.load(run_id, client, name)) is not None:
             with archive.open(f"{_IN_ARCHIVE}{number}", "w", force_zip64=True) as entry:
-                entry.writelines(packed({"client": client, "name": name, "after": after}, tensors))
+                entry.writelines(
+                    iter_pack({"client": client, "name": name, "after": after}, tensors)
+                )
     sync_folder(place / _FILES)
 
 

@@ -21,10 +21,10 @@ from zipfile import ZipFile
 import numpy as np
 from pydantic import BaseModel
 
-from fluffle.aggregator.mapped_tensors import have_read, is_mapped, set_aside
-from fluffle.base.checkpoint_fields import Saved, saved
+from fluffle.aggregator.mapped_tensors import is_mapped, release_pages, spill_to_disk
+from fluffle.base.checkpoint_fields import Saved, saved_fields
 from fluffle.base.errors import UserError, describe
-from fluffle.schemas.tensors import DTYPES, Array, Tensors, dtype_name, raw
+from fluffle.schemas.tensors import DTYPES, Array, Tensors, dtype_name, raw_bytes
 
 _VALUES = "values.json"
 _PLAIN = (type(None), bool, int, float, str)
@@ -42,10 +42,10 @@ def names_of(kind: type[Any]) -> Saved:
     if hasattr(kind, "SAVED"):
         return cast(Saved, kind.SAVED)
     if issubclass(kind, BaseModel):
-        return saved(*kind.model_fields)
+        return saved_fields(*kind.model_fields)
     if dataclasses.is_dataclass(kind):
-        return saved(*(field.name for field in dataclasses.fields(kind) if field.init))
-    return saved(*kind._fields)
+        return saved_fields(*(field.name for field in dataclasses.fields(kind) if field.init))
+    return saved_fields(*kind._fields)
 
 
 def write_value(
@@ -147,8 +147,8 @@ class _Writer:
         # NumPy adds up values in the order of memory, so this order can change how a sum rounds.
         by_columns = np.isfortran(array)
         with self._archive.open(f"arrays/{len(self.shared)}", "w", force_zip64=True) as entry:
-            entry.write(raw(array.T if by_columns else array))
-        have_read([array])
+            entry.write(raw_bytes(array.T if by_columns else array))
+        release_pages([array])
         kind = "mapped" if is_mapped(array) else "array"
         return [kind, dtype, array.shape, by_columns, array.flags.writeable]
 
@@ -173,7 +173,7 @@ class _Reader:
         if kind == "array":
             self._shared.append(self._array(*rest))
         elif kind == "mapped":
-            self._shared += set_aside({"array/0": self._array(*rest)}, self._folder).values()
+            self._shared += spill_to_disk({"array/0": self._array(*rest)}, self._folder).values()
         else:
             self._shared.append(self._record(kind, *rest))
 

@@ -25,7 +25,7 @@ _BYTES_PER_S = 200 * MIB
 _SMALL_BYTES = 16 * MIB
 
 
-class Schedule:
+class CheckpointSchedule:
     """A checkpoint is due every few minutes, and shortly before a limit ends the run. The end
     changes the run's state, so a run with a higher limit must continue from before it.
     """

@@ -18,17 +18,17 @@ from fluffle.aggregator.coordinator.admission import UpdateAdmission
 from fluffle.aggregator.coordinator.buffer import Buffer
 from fluffle.aggregator.coordinator.client_selector import Selector
 from fluffle.aggregator.coordinator.coordinator import Coordinator
-from fluffle.aggregator.coordinator.early_stopping import Stopping
+from fluffle.aggregator.coordinator.early_stopping import EarlyStopping
 from fluffle.aggregator.coordinator.effects import UpdateRecord
-from fluffle.aggregator.coordinator.failed_trainings import Failures
-from fluffle.aggregator.coordinator.outliers import Recent
+from fluffle.aggregator.coordinator.failed_trainings import FailedTrainings
+from fluffle.aggregator.coordinator.outliers import OutlierDetector
 from fluffle.aggregator.coordinator.roster import Client, Roster
-from fluffle.aggregator.coordinator.straggler_wait import Pacing
+from fluffle.aggregator.coordinator.straggler_wait import StragglerWait
 from fluffle.aggregator.coordinator.timers import Timers
-from fluffle.aggregator.coordinator.turn_timeout import Patience
+from fluffle.aggregator.coordinator.turn_timeout import TurnTimeout
 from fluffle.aggregator.coordinator.turns import Turns
 from fluffle.aggregator.leader import Leader
-from fluffle.aggregator.ledger.update_archive import Archive, Place
+from fluffle.aggregator.ledger.update_archive import Archive, ArchiveLocation
 from fluffle.aggregator.ledger.writer import Ledger
 from fluffle.aggregator.message_intake import Intake
 from fluffle.schemas import Assignment, ClientFailed, ClientUpdate, Evaluation, GlobalModel
@@ -41,7 +41,7 @@ from fluffle.simulation.events import Clock
 from fluffle.simulation.in_flight import InFlight
 from fluffle.simulation.jobs import TurnStart
 from fluffle.worker.devices.devices import DeviceOutcome, Hardware
-from fluffle.worker.services.evaluator import Cadence
+from fluffle.worker.services.evaluator import EvaluationSchedule
 from fluffle.worker.services.simulated_devices import SimulatedDevices
 from fluffle.worker.services.turn import TooOld
 
@@ -53,7 +53,7 @@ PARTS: Mapping[str, type] = {
     "SimulatedDevices": SimulatedDevices,
     "DownloadSizes": DownloadSizes,
     "Evaluations": Evaluations,
-    "Cadence": Cadence,
+    "Cadence": EvaluationSchedule,
     "Leader": Leader,
     "Intake": Intake,
     "Ledger": Ledger,
@@ -62,14 +62,14 @@ PARTS: Mapping[str, type] = {
     "Buffer": Buffer,
     "Turns": Turns,
     "Roster": Roster,
-    "Patience": Patience,
+    "Patience": TurnTimeout,
     "Selector": Selector,
     "UpdateAdmission": UpdateAdmission,
-    "Recent": Recent,
-    "Pacing": Pacing,
-    "Stopping": Stopping,
+    "Recent": OutlierDetector,
+    "Pacing": StragglerWait,
+    "Stopping": EarlyStopping,
     "Timers": Timers,
-    "Failures": Failures,
+    "Failures": FailedTrainings,
 }
 
 #: The classes whose objects are plain values. A new field needs a default.
@@ -81,7 +81,7 @@ RECORDS: Mapping[str, type] = {
     "Evaluation": Evaluation,
     "UpdateRecord": UpdateRecord,
     "Client": Client,
-    "Place": Place,
+    "Place": ArchiveLocation,
     "InFlight": InFlight,
     "TurnStart": TurnStart,
     "DeviceOutcome": DeviceOutcome,
@@ -96,7 +96,7 @@ def layout() -> dict[str, list[str]]:
     return {name: sorted(names_of(kind)) for name, kind in {**PARTS, **RECORDS}.items()}
 
 
-def knows(stored: Mapping[str, list[str]]) -> bool:
+def is_known_layout(stored: Mapping[str, list[str]]) -> bool:
     """Returns whether this release knows all names in the layout of a checkpoint."""
     known = layout()
     return all(set(names) <= set(known.get(kind, ())) for kind, names in stored.items())
@@ -108,7 +108,7 @@ def state_of(part: Any) -> dict[str, Any]:
     return {name: state_of(value) if _is_part(value) else value for name, value in values.items()}
 
 
-def put_back(part: Any, state: Mapping[str, Any]) -> None:
+def restore_state(part: Any, state: Mapping[str, Any]) -> None:
     """Give a part the values that ``state_of`` has returned for its predecessor."""
     for name, value in state.items():
         path = part.SAVED[name]
@@ -118,7 +118,7 @@ def put_back(part: Any, state: Mapping[str, Any]) -> None:
         owner = attrgetter(inner)(part) if inner else part
         present = getattr(owner, attribute)
         if _is_part(present):
-            put_back(present, value)
+            restore_state(present, value)
         else:
             setattr(owner, attribute, value)
 

@@ -1,7 +1,7 @@
 """Writes the checkpoint of a simulation, and returns a run folder to it.
 
-    .checkpoint/7/state.zip      the values in memory (``checkpoint_state``), and the list of clients' states
-    .checkpoint/7/states/        hard links to large states of clients (``checkpoint_client_states``)
+    .checkpoint/7/state.zip      the ``checkpoint_state``, and the list of clients' states
+    .checkpoint/7/states/        hard links to clients' large states (``checkpoint_client_states``)
     .checkpoint/7/ledger.sqlite  a copy of the ledger, with its hash
     .checkpoint/7/weights/       hard links to the files in ``weights/``, which the run may delete
 
@@ -22,12 +22,12 @@ from zipfile import ZIP_STORED, BadZipFile, ZipFile
 
 from pydantic import BaseModel
 
-from fluffle.aggregator.ledger.checksum import changed, is_sealed
+from fluffle.aggregator.ledger.checksum import change_since_seal, is_sealed
 from fluffle.aggregator.ledger.copy_ledger import copy_ledger, restore_ledger
 from fluffle.aggregator.ledger.reader import LEDGER, SIDE_FILES
 from fluffle.aggregator.ledger.summary import SUMMARY
 from fluffle.aggregator.ledger.update_archive import UPDATES
-from fluffle.aggregator.ledger.weights_store import SUFFIX, WEIGHTS, Store
+from fluffle.aggregator.ledger.weights_store import SUFFIX, WEIGHTS, WeightsStore
 from fluffle.base.durable_files import replace_file, sync_file, sync_folder
 from fluffle.base.hard_links import link_or_copy
 from fluffle.helper.ledger import LEDGER as HELPER_LEDGER
@@ -35,7 +35,7 @@ from fluffle.helper.service import FOLDER as HELPER
 from fluffle.schemas import DecodeError, Experiment, Tensors, UserError, format_versions
 from fluffle.simulation.checkpoint_client_states import check_states, load_states, save_states
 from fluffle.simulation.checkpoint_format import read_value, write_value
-from fluffle.simulation.checkpoint_state import RECORDS, knows, layout
+from fluffle.simulation.checkpoint_state import RECORDS, is_known_layout, layout
 from fluffle.simulation.events import EVENTS
 from fluffle.worker.services.client_state_store import STATES, ClientStates
 
@@ -48,11 +48,11 @@ _OTHER_RELEASE = "another release of Fluffle wrote its checkpoint"
 _DAMAGE = (BadZipFile, DecodeError, EOFError, KeyError, OSError, RuntimeError, ValueError)
 
 
-class Unusable(Exception):
+class UnusableCheckpoint(Exception):
     """A run cannot continue from its checkpoint. The text is the reason."""
 
 
-class About(BaseModel):
+class CheckpointMetadata(BaseModel):
     """Which run a checkpoint belongs to, and how far this run had come."""
 
     run_id: str
@@ -64,7 +64,7 @@ class About(BaseModel):
     wall_s: float
     #: An attribute in which a user's class keeps state (``unsaved_state``).
     own_state: str | None = None
-    #: Whether a version has waited for a large client (``pacing``).
+    #: Whether a version has waited for a large client (``straggler_wait``).
     has_waited: bool = False
 
 
@@ -75,14 +75,14 @@ class Checkpoint:
         """Check all files of the folder's checkpoint. Raises: Unusable."""
         places = _places(folder)
         if not places:
-            raise Unusable("it has no checkpoint")
+            raise UnusableCheckpoint("it has no checkpoint")
         self._folder = folder
         self._place = places[-1]
         try:
             self._read_about()
             self._check_files()
         except _DAMAGE as error:
-            raise Unusable("its checkpoint is damaged") from error
+            raise UnusableCheckpoint("its checkpoint is damaged") from error
 
     def replace_ledger(self) -> None:
         """Replace a ledger that SQLite cannot open. Raises: OSError."""
@@ -140,10 +140,10 @@ class Checkpoint:
         if not isinstance(document, dict):
             raise ValueError(f"{_ABOUT} has no keys")
         if document.get("format") not in range(1, format_versions.CHECKPOINT + 1):
-            raise Unusable(_OTHER_RELEASE)
+            raise UnusableCheckpoint(_OTHER_RELEASE)
         stored = _Document.model_validate(document)
-        if not knows(stored.layout):
-            raise Unusable(_OTHER_RELEASE)
+        if not is_known_layout(stored.layout):
+            raise UnusableCheckpoint(_OTHER_RELEASE)
         if stored.entries not in (None, entries):
             raise ValueError("an entry is missing")
         self.about = stored.about
@@ -154,10 +154,10 @@ class Checkpoint:
 
     def _check_files(self) -> None:
         ledger = self._place / LEDGER
-        store = Store(self._place)
+        store = WeightsStore(self._place)
         names = [path.name for path in _weights(self._place)]
         sizes = {name: path.stat().st_size for name, path in _growing(self._folder).items()}
-        if not is_sealed(ledger) or changed(ledger):
+        if not is_sealed(ledger) or change_since_seal(ledger):
             raise ValueError("the ledger has changed")
         if names != self._weights or not all(map(store.intact, names)):
             raise ValueError("the weights have changed")
@@ -171,7 +171,7 @@ class _Document(BaseModel):
 
     format: int
     layout: dict[str, list[str]]
-    about: About
+    about: CheckpointMetadata
     #: The sizes of the files that grow, by their paths in the run folder.
     sizes: dict[str, int]
     #: The names of the weights files.
@@ -182,7 +182,7 @@ class _Document(BaseModel):
 
 def save(
     folder: Path,
-    about: About,
+    about: CheckpointMetadata,
     value: Any,
     states: ClientStates,
     constants: Sequence[Any],

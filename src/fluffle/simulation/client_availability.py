@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from fluffle.base.checkpoint_fields import saved
+from fluffle.base.checkpoint_fields import saved_fields
 from fluffle.schemas import Experiment
 from fluffle.schemas.tables.devices import DevicesTable
 from fluffle.worker.devices.availability import next_start
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 class Arrivals:
     """Knows when each client's device is available and free."""
 
-    SAVED = saved("_away")
+    SAVED = saved_fields("_away")
 
     def __init__(self, experiment: Experiment) -> None:
         devices = (experiment.devices or DevicesTable()).with_preset

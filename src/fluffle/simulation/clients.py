@@ -21,8 +21,8 @@ from collections.abc import Callable, Sequence
 from functools import lru_cache, partial
 from typing import TYPE_CHECKING, Any
 
-from fluffle.base.checkpoint_fields import saved
-from fluffle.base.errors import contained
+from fluffle.base.checkpoint_fields import saved_fields
+from fluffle.base.errors import reraise_if_fatal
 from fluffle.executors.errors import Broken
 from fluffle.schemas import (
     Assignment,
@@ -43,25 +43,25 @@ from fluffle.simulation.jobs import WORKER, InitialJob, TurnStart
 from fluffle.simulation.state_cleanup import NeededStates
 from fluffle.simulation.trainings import Trainings
 from fluffle.worker.devices import DeviceOutcome
-from fluffle.worker.engines.plan_cache import PerPlan
-from fluffle.worker.services.simulated_devices import SimulatedDevices, download_bytes, end_of
+from fluffle.worker.engines.plan_cache import PlanCache
+from fluffle.worker.services.simulated_devices import SimulatedDevices, download_bytes, finish_time
 from fluffle.worker.services.turn import (
     Action,
     Actions,
-    Available,
+    AwaitDevice,
+    AwaitModel,
     Begin,
-    Fetch,
-    Initialise,
+    InitialiseModel,
     Pause,
-    Report,
+    ReportFailure,
+    Sleep,
     Submit,
     TooOld,
-    Train,
-    Wait,
+    TrainClient,
     base_of,
     is_newer,
     is_too_old,
-    turn_of,
+    turn_actions,
 )
 from fluffle.worker.services.turn_answers import (
     failed_update,
@@ -80,7 +80,7 @@ if TYPE_CHECKING:
 class Clients:
     """Simulates all clients of a run under the virtual clock."""
 
-    SAVED = saved("model", "_free_at", "_training", "_devices", "_downloads")
+    SAVED = saved_fields("model", "_free_at", "_training", "_devices", "_downloads")
 
     def __init__(
         self,
@@ -113,7 +113,7 @@ class Clients:
         self._devices = SimulatedDevices()
         self._downloads = DownloadSizes()
         self.trainings = trainings
-        self._counts = PerPlan(_counting)
+        self._counts = PlanCache(_counting)
         #: The time when each client's device is free again. A device does one turn at a time.
         self._free_at: dict[str, float] = {}
         #: The trainings in progress that a newer version may stop. The key is the client.
@@ -155,7 +155,7 @@ class Clients:
             number = turn.assignment.turn
             self._log.note("stopped", client=client, turn=number, version=version)
             turn.replies.clear()  # the turn fetches a model, as at its beginning
-            self._go_on(turn, TooOld())
+            self._advance_turn(turn, TooOld())
 
     def will_stop(self, client: str, version: int) -> bool:
         """Returns True if the client must stop its training: this new version makes the training's
@@ -172,7 +172,7 @@ class Clients:
         turn = InFlight(assignment, self._events.now, self._devices.lost_before(assignment))
         self.needed_states.began(turn)
         turn.actions = self._actions_of(turn)
-        self._go_on(turn, None)
+        self._advance_turn(turn, None)
 
     def resume(self, turn: InFlight) -> None:
         """Schedule the event for which a turn from a checkpoint waits."""
@@ -191,9 +191,11 @@ class Clients:
         self.trainings.regroup([turn.running.training for turn in turns if turn.running], size)
 
     def _actions_of(self, turn: InFlight) -> Actions:
-        return turn_of(turn.assignment, partial(self._devices.train, lost_before=turn.lost_before))
+        return turn_actions(
+            turn.assignment, partial(self._devices.train, lost_before=turn.lost_before)
+        )
 
-    def _go_on(self, turn: InFlight, reply: Any) -> None:
+    def _advance_turn(self, turn: InFlight, reply: Any) -> None:
         """Carry out a turn's actions until the next event or the end of the turn."""
         while True:
             turn.replies.append(reply)
@@ -205,14 +207,14 @@ class Clients:
                 return
             reply = None
             # ``match`` with classes is slower than these comparisons.
-            if isinstance(action, Fetch):  # a model always arrives before its turns
+            if isinstance(action, AwaitModel):  # a model always arrives before its turns
                 if self.model is not None and is_newer(self.model, action.seen):
                     reply = self._as_received(self.model)
-            elif isinstance(action, Wait):
+            elif isinstance(action, Sleep):
                 turn.wait(action.seconds)
             elif isinstance(action, Pause):
                 pass  # ``_begin`` has already reserved this time
-            elif isinstance(action, Available):
+            elif isinstance(action, AwaitDevice):
                 start = action.next_start(max(turn.at, self.free_at(turn.assignment.client)))
                 if start < turn.at + self._patience_s:
                     turn.at = start
@@ -221,7 +223,7 @@ class Clients:
                 reply = False  # the turn expires in the queue
             elif isinstance(action, Begin):
                 reply = self._begin(turn, action.model, action.outcome)
-            elif isinstance(action, Train):
+            elif isinstance(action, TrainClient):
                 count = self._counts.of(action.model.plan)
                 try:
                     examples = count(turn.assignment.client)
@@ -234,7 +236,7 @@ class Clients:
                     if action.model.plan.stops_beyond is not None:
                         self._training[turn.assignment.client] = turn
                     return
-            elif isinstance(action, Initialise) or self._is_early(turn):
+            elif isinstance(action, InitialiseModel) or self._is_early(turn):
                 self._wait_for(turn, action)
                 return
             else:  # the answer is due now and no other event is, so it needs no event
@@ -246,20 +248,20 @@ class Clients:
 
     def _wait_for(self, turn: InFlight, action: Action) -> None:
         """Schedule the event that answers this action, at the time that the turn has reached."""
-        if isinstance(action, Submit | Report):
-            self._later(turn, partial(self._answer, turn, action))
-        elif isinstance(action, Train):
+        if isinstance(action, Submit | ReportFailure):
+            self._schedule_action(turn, partial(self._answer, turn, action))
+        elif isinstance(action, TrainClient):
             self._train(turn, action, self._counts.of(action.model.plan)(turn.assignment.client))
-        elif isinstance(action, Initialise):
+        elif isinstance(action, InitialiseModel):
             self._initialise(turn, action)
         else:
-            assert isinstance(action, Available)
-            self._later(turn, lambda: True)
+            assert isinstance(action, AwaitDevice)
+            self._schedule_action(turn, lambda: True)
 
-    def _later(self, turn: InFlight, reply: Callable[[], Any]) -> int:
+    def _schedule_action(self, turn: InFlight, reply: Callable[[], Any]) -> int:
         """Schedule the turn's next action, which gets this reply. Returns the event's number."""
         turn.waited = False
-        return self._events.at(turn.at, lambda: self._go_on(turn, reply()), turn)
+        return self._events.at(turn.at, lambda: self._advance_turn(turn, reply()), turn)
 
     # ---- actions
 
@@ -281,7 +283,7 @@ class Clients:
         except UserError:
             examples = 0  # the training reports this error
         turn.begun = TurnStart(turn.at, outcome, download, upload)
-        self._free_at[client] = end_of(
+        self._free_at[client] = finish_time(
             outcome,
             download=download,
             upload=upload,
@@ -304,7 +306,7 @@ class Clients:
             self._sized = model, sizes
         return self._sized[1]
 
-    def _initialise(self, turn: InFlight, step: Initialise) -> None:
+    def _initialise(self, turn: InFlight, step: InitialiseModel) -> None:
         job = self._pool.submit(turn.at, lambda: InitialJob(step))
 
         def built() -> ClientUpdate | BaseException:
@@ -313,11 +315,11 @@ class Clients:
             except Broken:
                 raise
             except BaseException as error:
-                return contained(error)
+                return reraise_if_fatal(error)
 
-        self._later(turn, built)
+        self._schedule_action(turn, built)
 
-    def _train(self, turn: InFlight, step: Train, examples: int) -> None:
+    def _train(self, turn: InFlight, step: TrainClient, examples: int) -> None:
         """Submit the training, possibly long before its virtual time. The client's saved state is
         already available at this moment, because the client saved it before the aggregator issued
         the turn.
@@ -336,12 +338,12 @@ class Clients:
             except Broken:
                 raise
             except BaseException as error:  # an error in a task ends one turn, not the run
-                return contained(error)
+                return reraise_if_fatal(error)
             if turn.begun is not None:
                 self._correct_upload(turn, turn.begun, step.model.plan, update)
             return update
 
-        turn.running = Running(step.model, self._later(turn, trained), training)
+        turn.running = Running(step.model, self._schedule_action(turn, trained), training)
 
     def _correct_upload(
         self, turn: InFlight, begun: TurnStart, plan: Plan, update: ClientUpdate
@@ -360,12 +362,12 @@ class Clients:
         # The answer's time is a sum in another order, so it can be later by a rounding error.
         self._at_work(client, self._free_at[client] - outcome.pause_s + 1e-6, examples)
 
-    def _answer(self, turn: InFlight, step: Submit | Report) -> None:
+    def _answer(self, turn: InFlight, step: Submit | ReportFailure) -> None:
         answer: ClientUpdate | ClientFailed
         match step:
             case Submit(update):
                 answer = update
-            case Report(error, base_version):
+            case ReportFailure(error, base_version):
                 answer = failed_update(turn.assignment, WORKER, base_version, error)
                 if turn.begun is not None:
                     self._tell_lost("failed", encoded_size(answer), turn.begun.download)

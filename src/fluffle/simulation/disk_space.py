@@ -15,8 +15,8 @@ from pathlib import Path
 
 from fluffle.aggregator.coordinator.coordinator import Coordinator
 from fluffle.aggregator.ledger.weights_store import WEIGHTS
-from fluffle.aggregator.strategies.base import innermost
-from fluffle.aggregator.strategies.methods.balanced.strategy import LESS_SPACE, remembers
+from fluffle.aggregator.strategies.base import unwrap_strategy
+from fluffle.aggregator.strategies.methods.balanced.strategy import LESS_SPACE, has_delta_cache
 from fluffle.aggregator.strategies.methods.ca2fl import Ca2fl
 from fluffle.base.hard_links import link
 from fluffle.base.sizes import human_bytes
@@ -53,7 +53,7 @@ def check_disk_space(coordinator: Coordinator, folder: Path, states: ClientState
     state = states.newest(run_id, first[0]) if first else None
     with suppress(OSError):  # a file system may not tell its size
         remedy = "choose another --out"
-        if remembers(coordinator.buffer.state):
+        if has_delta_cache(coordinator.buffer.state):
             remedy += f". {LESS_SPACE}"
         needs = _needs(coordinator, payload_bytes(state or {}))
         _compare(needs, folder, states.folder / run_id, remedy)
@@ -67,7 +67,9 @@ def _needs(coordinator: Coordinator, state_bytes: int) -> _Needs:
     versions = experiment.experiment.versions
     clients = min(experiment.task.clients, versions * experiment.quorum + training)
     strategy, _, _ = coordinator.plugins
-    caches = remembers(coordinator.buffer.state) or isinstance(innermost(strategy), Ca2fl)
+    caches = has_delta_cache(coordinator.buffer.state) or isinstance(
+        unwrap_strategy(strategy), Ca2fl
+    )
     models = min(experiment.aggregation.keep_versions, versions) + _FURTHER_MODELS
     # Slow clients still train on old versions.
     bases = min(training, 3 * training // experiment.quorum)

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
 
-from fluffle.base.checkpoint_fields import saved
+from fluffle.base.checkpoint_fields import saved_fields
 from fluffle.schemas import Evaluation, GlobalModel, Message
 from fluffle.simulation.events import EventLog, Events
 from fluffle.simulation.job_pool import PoolJob
@@ -14,7 +14,7 @@ from fluffle.simulation.jobs import WORKER, EvaluationJob
 from fluffle.simulation.trainings import Trainings
 from fluffle.worker.engines.registry import engine_for
 from fluffle.worker.services.evaluations import evaluation_of
-from fluffle.worker.services.evaluator import Cadence
+from fluffle.worker.services.evaluator import EvaluationSchedule
 
 
 @dataclass(slots=True)
@@ -30,7 +30,7 @@ class DueEvaluation:
 class Evaluations:
     """Lets the pool measure the versions that are due, and sends the results to the aggregator."""
 
-    SAVED = saved("_cadence")
+    SAVED = saved_fields("_cadence")
 
     def __init__(
         self,
@@ -47,7 +47,7 @@ class Evaluations:
         self._log = log
         self._submit = submit
         self._next_timer = next_timer
-        self._cadence = Cadence()
+        self._cadence = EvaluationSchedule()
 
     def begin(self, model: GlobalModel) -> DueEvaluation | None:
         """Begin to measure this model, if its evaluation is due. The caller must ``schedule`` the

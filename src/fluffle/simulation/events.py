@@ -13,7 +13,7 @@ from math import isfinite
 from pathlib import Path
 from typing import Any
 
-from fluffle.base.checkpoint_fields import saved
+from fluffle.base.checkpoint_fields import saved_fields
 
 #: The log of events, in the run folder.
 EVENTS = "events.jsonl"
@@ -34,7 +34,7 @@ def _text(value: Any) -> str:
 class Clock:
     """The virtual clock of a run, which counts seconds since the start."""
 
-    SAVED = saved("now")
+    SAVED = saved_fields("now")
 
     def __init__(self) -> None:
         self.now = 0.0

@@ -23,7 +23,14 @@ from typing import Any, Generic, NoReturn, TypeVar
 from fluffle.base.sizes import MIB
 from fluffle.executors.errors import AtBreakpoint, Lost
 from fluffle.executors.interface import RemoteExecutor
-from fluffle.worker.services.job_slot import Done, MakeTrainer, Reports, Trainers, do, open_slot
+from fluffle.worker.services.job_slot import (
+    JobReport,
+    JobReports,
+    MakeTrainer,
+    Trainers,
+    open_slot,
+    run_job,
+)
 
 T = TypeVar("T")
 #: Returns a job. The pool calls it only when the job begins, so that the jobs that wait hold no
@@ -73,7 +80,7 @@ class Pool:
         self._max_backlog = backlog
         #: The usual size of a result, once it is known.
         self.result_bytes = 0
-        self.reports = Reports()
+        self.reports = JobReports()
         #: Guards all that follows, and wakes the event loop when its job is done.
         self._changed = threading.Condition(threading.Lock())
         #: Two heaps with the jobs that wait: (due, number, job) and (-length, due, number, job).
@@ -171,19 +178,19 @@ class Pool:
 
     def _start(self, jobs: list[PoolJob[Any]], executor: Executor) -> None:
         try:
-            future = executor.submit(_do_all, [_made(job) for job in jobs])
+            future = executor.submit(_do_all, [_build_job(job) for job in jobs])
         except Lost as lost:
             self._take_back(jobs, lost)
         except Exception as error:
-            self._finish(jobs, [Done(error=error)] * len(jobs))
+            self._finish(jobs, [JobReport(error=error)] * len(jobs))
         else:
             future.add_done_callback(partial(self._ended, jobs))
 
-    def _ended(self, jobs: list[PoolJob[Any]], future: Future[list[Done[Any]]]) -> None:
+    def _ended(self, jobs: list[PoolJob[Any]], future: Future[list[JobReport[Any]]]) -> None:
         if self._closed:
             return
         error = future.exception()
-        reports = [Done(error=error)] * len(jobs) if error else future.result()
+        reports = [JobReport(error=error)] * len(jobs) if error else future.result()
         if isinstance(error, Lost):
             self._take_back(jobs, error)
         elif any(isinstance(done.error, AtBreakpoint) for done in reports):
@@ -197,7 +204,7 @@ class Pool:
         self._executor = self._here
         self._start(jobs, self._here)
 
-    def _finish(self, jobs: list[PoolJob[Any]], reports: list[Done[Any]]) -> None:
+    def _finish(self, jobs: list[PoolJob[Any]], reports: list[JobReport[Any]]) -> None:
         for done in reports:
             self.reports.take(done)
         with self._changed:
@@ -207,7 +214,7 @@ class Pool:
             if self._wanted in jobs:
                 self._changed.notify()
 
-    def _keep(self, job: PoolJob[T], done: Done[T]) -> None:
+    def _keep(self, job: PoolJob[T], done: JobReport[T]) -> None:
         self.busy_s += done.seconds
         self._usual_s += (done.seconds - self._usual_s) / 4
         if not job.abandoned:
@@ -221,12 +228,12 @@ class Pool:
         """Returns the jobs of a call that may start now. Returns [] if no call may start."""
         with self._changed:
             first = None if self._closed else self._first()
-            if first is None or self._running >= self.slots * (1 + self._ahead(first)):
+            if first is None or self._running >= self.slots * (1 + self._max_queued_calls(first)):
                 return []
             self._running += 1
             return self._call_with(first)
 
-    def _ahead(self, job: PoolJob[Any]) -> int:
+    def _max_queued_calls(self, job: PoolJob[Any]) -> int:
         """Returns how many calls a slot may have in reserve, if this job is among them. Outside a
         round, a more urgent job can come at any time, and must not wait behind a long reserve.
         """
@@ -270,11 +277,11 @@ class Pool:
         return self._wanted if self._wanted is not None and not self._wanted.begun else None
 
 
-def _do_all(jobs: list[Callable[[Trainers], T]]) -> list[Done[T]]:
-    return [do(job) for job in jobs]
+def _do_all(jobs: list[Callable[[Trainers], T]]) -> list[JobReport[T]]:
+    return [run_job(job) for job in jobs]
 
 
-def _made(job: PoolJob[T]) -> Callable[[Trainers], T]:
+def _build_job(job: PoolJob[T]) -> Callable[[Trainers], T]:
     """If a job cannot be made, this is its own error, and not that of the others in its call."""
     try:
         return job.make()

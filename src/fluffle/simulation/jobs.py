@@ -1,7 +1,7 @@
 """The jobs of a simulation. A job is a value with all its inputs, so it can be sent to any slot,
 and gives the same result in each.
 
-A slot may be another process, so all that a ``Train`` step contains must be picklable.
+A slot may be another process, so all that a ``TrainClient`` step contains must be picklable.
 """
 
 from __future__ import annotations
@@ -15,19 +15,24 @@ from typing import Any, cast
 
 import numpy as np
 
-from fluffle.aggregator.coordinator.norms import Measured, measure_together
-from fluffle.base.errors import contained
+from fluffle.aggregator.coordinator.norms import TensorsWithNorms, measure_batch
+from fluffle.base.errors import reraise_if_fatal
 from fluffle.base.sizes import MIB
 from fluffle.schemas import ClientUpdate, GlobalModel, Tensors
 from fluffle.worker.devices import DeviceOutcome
 from fluffle.worker.engines.registry import engine_of
 from fluffle.worker.services.client_state_store import ClientStates
-from fluffle.worker.services.evaluations import measured
+from fluffle.worker.services.evaluations import evaluate_version
 from fluffle.worker.services.job_slot import Trainers
 from fluffle.worker.services.simulated_devices import download_bytes
 from fluffle.worker.services.submodel_training import train_turn
-from fluffle.worker.services.turn import Initialise, Train
-from fluffle.worker.services.turn_answers import initial_update, make_update, payload_bytes, to_send
+from fluffle.worker.services.turn import InitialiseModel, TrainClient
+from fluffle.worker.services.turn_answers import (
+    initial_update,
+    make_update,
+    payload_bytes,
+    update_tensors,
+)
 from fluffle.worker.services.unchanged_weights import why_unchanged
 from fluffle.worker.training.interface import LaneTrainer, LocalTrainer, TrainingResult
 
@@ -53,7 +58,7 @@ class TurnStart:
 
 
 @dataclass(slots=True)
-class Trained:
+class TrainingOutcome:
     """The result of a client's training."""
 
     update: ClientUpdate
@@ -66,20 +71,20 @@ class Trained:
 
 
 @dataclass(slots=True)
-class Training:
+class SimulatedTraining:
     """A client's training in virtual time. This object makes the update from the trained
     weights.
     """
 
-    step: Train
+    step: TrainClient
     trained_at: float
     #: The duration of the training, in virtual seconds.
     seconds: float
     begun: TurnStart | None
 
     def made(
-        self, trained: TrainingResult, state: Tensors | None, checked: Measured | None
-    ) -> Trained:
+        self, trained: TrainingResult, state: Tensors | None, checked: TensorsWithNorms | None
+    ) -> TrainingOutcome:
         """checked: the update's tensors, if they were measured. Raises: UserError if the training
         diverged.
         """
@@ -88,14 +93,14 @@ class Training:
         turn = self.step.assignment
         received = self.begun.download if self.begun else download_bytes(model, turn)
         facts = {"worker": WORKER, "received_bytes": received}
-        # ``Measured`` refers to the base, which must not travel back with the result.
+        # ``TensorsWithNorms`` refers to the base, which must not travel back with the result.
         tensors = None if checked is None else dict(checked)
         norms = None if checked is None else checked.norms(model.tensors, model.plan.sends)
         update, kept = make_update(self.step, trained, state, facts, self._noise, checked=tensors)
         if self.begun is not None:
             arrives = self.trained_at + self.begun.outcome.upload_s(payload_bytes(update.tensors))
             update = update.model_copy(update={"slot_s": arrives - self.begun.at})
-        return Trained(update, kept, norms, why_unchanged(self.step, trained))
+        return TrainingOutcome(update, kept, norms, why_unchanged(self.step, trained))
 
     def _noise(self) -> np.random.Generator:
         # Everybody who knows the seed can compute this noise, so the noise protects no data. A
@@ -109,13 +114,13 @@ class TrainingJob:
     a single update, so that little is left for the run's own thread.
     """
 
-    trainings: Sequence[Training]
+    trainings: Sequence[SimulatedTraining]
     #: For each training, the state that its client has kept.
     states: Sequence[Tensors | None]
     #: Whether the aggregator compares the lengths of updates.
     measures: bool
 
-    def __call__(self, trainers: Trainers) -> list[Trained | BaseException]:
+    def __call__(self, trainers: Trainers) -> list[TrainingOutcome | BaseException]:
         """Returns a result or an error for each training."""
         model = self.trainings[0].step.model
         plan = model.plan
@@ -128,7 +133,7 @@ class TrainingJob:
                 try:
                     outcomes[i] = self.trainings[i].made(trained, self.states[i], checked)
                 except BaseException as error:
-                    outcomes[i] = contained(error)
+                    outcomes[i] = reraise_if_fatal(error)
         return outcomes
 
     def _train(self, trainer: LocalTrainer) -> Sequence[TrainingResult | BaseException]:
@@ -140,7 +145,7 @@ class TrainingJob:
             return cast("LaneTrainer", trainer).train_many(first.base, jobs)
         return [trainer.train(first.base, job) for job in jobs]
 
-    def _checked(self, results: dict[int, TrainingResult]) -> Sequence[Measured | None]:
+    def _checked(self, results: dict[int, TrainingResult]) -> Sequence[TensorsWithNorms | None]:
         """Measure the updates together. A finite length also proves that all values are finite, so
         nobody reads the values for this again.
 
@@ -152,15 +157,17 @@ class TrainingJob:
         if not (self.measures and is_plain):
             return [None] * len(results)
         with np.errstate(all="ignore"):  # ``make_update`` reports values that are not finite
-            updates = [to_send(self.trainings[i].step, trained) for i, trained in results.items()]
-        return measure_together(updates, model.tensors, model.plan.sends)
+            updates = [
+                update_tensors(self.trainings[i].step, trained) for i, trained in results.items()
+            ]
+        return measure_batch(updates, model.tensors, model.plan.sends)
 
 
 @dataclass(frozen=True, slots=True)
 class InitialJob:
     """Makes the weights of version 0."""
 
-    step: Initialise
+    step: InitialiseModel
 
     def __call__(self, trainers: Trainers) -> ClientUpdate:
         """Returns the answer with these weights."""
@@ -179,4 +186,4 @@ class EvaluationJob:
     def __call__(self, trainers: Trainers) -> tuple[dict[str, float], int]:
         """Returns the metrics, and the number of examples."""
         state_of = partial((self.states or ClientStates()).newest, self.model.run.run_id)
-        return measured(self.model, trainers.of(self.model.plan), state_of)
+        return evaluate_version(self.model, trainers.of(self.model.plan), state_of)

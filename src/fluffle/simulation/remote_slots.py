@@ -17,7 +17,7 @@ from fluffle.worker.services.process_set_up import processes_with_task
 from fluffle.worker.training.interface import LocalTrainer
 
 
-def spread(run: RunContext, processes: int, cluster: Any = None) -> RemoteExecutor:
+def make_run_executor(run: RunContext, processes: int, cluster: Any = None) -> RemoteExecutor:
     """Returns an executor whose processes are slots of this run. The arguments are those of
     ``make_executor``.
     """

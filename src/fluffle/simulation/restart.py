@@ -18,8 +18,8 @@ from pathlib import Path
 
 from fluffle.aggregator.ledger import experiment_record, provenance
 from fluffle.aggregator.ledger.checksum import SEAL
-from fluffle.aggregator.ledger.corruption_checks import blamed
-from fluffle.aggregator.ledger.disk import writing
+from fluffle.aggregator.ledger.corruption_checks import diagnose_damage
+from fluffle.aggregator.ledger.disk import explain_write_errors
 from fluffle.aggregator.ledger.orphan_files import RECORDED, refuse_newer
 from fluffle.aggregator.ledger.reader import LEDGER, SIDE_FILES, LedgerReader
 from fluffle.aggregator.ledger.rollback import origin_of
@@ -60,7 +60,7 @@ def start_over(run: RunContext) -> None:
     Raises: UserError if the original weights are missing, or if the ledger lacks versions.
     """
     folder = run.folder
-    with blamed(folder), closing(Ledger(folder)) as ledger:
+    with diagnose_damage(folder), closing(Ledger(folder)) as ledger:
         if "run_id" not in ledger.meta:
             return
         refuse_newer(folder, ledger.latest_version(), int(ledger.meta["epoch"]))
@@ -68,7 +68,7 @@ def start_over(run: RunContext) -> None:
             raise UserError(
                 f"The run in {folder} was started with --initial FILE. Pass the same file again."
             )
-    with writing(folder):
+    with explain_write_errors(folder):
         _set_aside(folder)
 
 
@@ -87,7 +87,7 @@ def _set_aside(folder: Path) -> None:
             break
 
 
-def settle(folder: Path) -> None:
+def reconcile_stopped_runs(folder: Path) -> None:
     """When a run has ended, compare it with the stopped runs that it repeats. If a stopped run made
     the same versions, delete its files. Otherwise, keep its files in a folder ``replaced-…``.
     """

@@ -13,10 +13,10 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from fluffle.aggregator.coordinator.straggler_wait import allowance
+from fluffle.aggregator.coordinator.straggler_wait import straggler_allowance
 from fluffle.aggregator.ledger.checksum import SEAL
-from fluffle.aggregator.ledger.corruption_checks import blamed, is_torn
-from fluffle.aggregator.ledger.disk import writing
+from fluffle.aggregator.ledger.corruption_checks import diagnose_damage, is_torn
+from fluffle.aggregator.ledger.disk import explain_write_errors
 from fluffle.aggregator.ledger.facts.epsilon import noise_of
 from fluffle.aggregator.ledger.facts.totals import newest_version_s
 from fluffle.aggregator.ledger.reader import LEDGER
@@ -26,7 +26,7 @@ from fluffle.aggregator.run_context import RunContext
 from fluffle.schemas import Experiment, Plan
 from fluffle.schemas.experiment import BY_RESULTS
 from fluffle.schemas.metrics.criterion import Criterion
-from fluffle.simulation.checkpoints import Checkpoint, Unusable
+from fluffle.simulation.checkpoints import Checkpoint, UnusableCheckpoint
 from fluffle.simulation.restart import start_over
 
 _log = logging.getLogger(__name__)
@@ -53,7 +53,7 @@ class Resumption:
         """
         folder = self.run.folder
         if self.checkpoint is not None:
-            with writing(folder):
+            with explain_write_errors(folder):
                 self.checkpoint.roll_back()
         elif self.why_again:
             start_over(self.run)
@@ -73,7 +73,7 @@ def resumption_of(run: RunContext) -> Resumption:
     folder = run.folder
     if not (folder / LEDGER).exists():
         return Resumption(run)
-    with blamed(folder), closing(_ledger_in(folder)) as ledger:
+    with diagnose_damage(folder), closing(_ledger_in(folder)) as ledger:
         run = replace(run, experiment=ledger.as_begun(run.experiment))
         has_changes = ledger.check_continues(run)
         meta = ledger.meta
@@ -84,11 +84,11 @@ def resumption_of(run: RunContext) -> Resumption:
             return Resumption(run)
     try:
         if has_changes:
-            raise Unusable("its code or data have changed")
+            raise UnusableCheckpoint("its code or data have changed")
         checkpoint = Checkpoint(folder)
         _check_fits(checkpoint, run, meta)
         _check_reaches(run.experiment, version, made_s)
-    except Unusable as why:
+    except UnusableCheckpoint as why:
         return Resumption(run, why_again=str(why), version=version)
     return Resumption(run, checkpoint)
 
@@ -98,7 +98,7 @@ def _ledger_in(folder: Path) -> Ledger:
     it. The checkpoint's copy then replaces it.
     """
     if is_torn(folder):
-        with suppress(Unusable), writing(folder):
+        with suppress(UnusableCheckpoint), explain_write_errors(folder):
             Checkpoint(folder).replace_ledger()
             (folder / SEAL).unlink(missing_ok=True)
             _log.warning(f"{folder / LEDGER} was damaged. The checkpoint has replaced it.")
@@ -109,18 +109,22 @@ def _check_fits(checkpoint: Checkpoint, run: RunContext, meta: dict[str, str]) -
     """meta: the facts in the run's ledger. Raises: Unusable."""
     experiment = run.experiment
     if checkpoint.about.run_id != meta.get("run_id"):
-        raise Unusable("its checkpoint belongs to another run")
+        raise UnusableCheckpoint("its checkpoint belongs to another run")
     if attribute := checkpoint.about.own_state:
-        raise Unusable(f"{attribute} changes during the run, and no checkpoint has this attribute")
+        raise UnusableCheckpoint(
+            f"{attribute} changes during the run, and no checkpoint has this attribute"
+        )
     if key := _changed_key(checkpoint.experiment, experiment) or _lowered(checkpoint, experiment):
-        raise Unusable(f"{key} has changed")
+        raise UnusableCheckpoint(f"{key} has changed")
     if Plan.of(checkpoint.experiment, "delta") != Plan.of(experiment, "delta"):
-        raise Unusable("the clients' training depends on the changed limits")
-    before, now = allowance(checkpoint.experiment), allowance(experiment)
+        raise UnusableCheckpoint("the clients' training depends on the changed limits")
+    before, now = straggler_allowance(checkpoint.experiment), straggler_allowance(experiment)
     if now < before or (now > before and checkpoint.about.has_waited):
-        raise Unusable("how long fast clients wait for slow ones depends on experiment.versions")
+        raise UnusableCheckpoint(
+            "how long fast clients wait for slow ones depends on experiment.versions"
+        )
     if experiment.privacy is not None and column_of(experiment, run.code) != noise_of(meta)[1]:
-        raise Unusable("the noise of privacy.mechanism depends on experiment.versions")
+        raise UnusableCheckpoint("the noise of privacy.mechanism depends on experiment.versions")
 
 
 def _check_reaches(experiment: Experiment, version: int, made_s: float) -> None:
@@ -130,9 +134,9 @@ def _check_reaches(experiment: Experiment, version: int, made_s: float) -> None:
     """
     limits = experiment.experiment
     if limits.versions < version:
-        raise Unusable("experiment.versions has changed")
+        raise UnusableCheckpoint("experiment.versions has changed")
     if limits.max_minutes is not None and limits.max_minutes * 60 < made_s:
-        raise Unusable("experiment.max_minutes has changed")
+        raise UnusableCheckpoint("experiment.max_minutes has changed")
 
 
 def _changed_key(before: Experiment, now: Experiment) -> str | None:

@@ -8,15 +8,15 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import cast
 
-from fluffle.aggregator.coordinator.norms import Measured
+from fluffle.aggregator.coordinator.norms import TensorsWithNorms
 from fluffle.schemas import ClientUpdate, Tensors
 from fluffle.simulation.bundles import Bundle, BundledTraining, Bundles
 from fluffle.simulation.job_pool import Pool
-from fluffle.simulation.jobs import Trained, Training, TrainingJob, TurnStart
-from fluffle.worker.engines.plan_cache import PerPlan
+from fluffle.simulation.jobs import SimulatedTraining, TrainingJob, TrainingOutcome, TurnStart
+from fluffle.worker.engines.plan_cache import PlanCache
 from fluffle.worker.engines.registry import engine_of, make_trainer
 from fluffle.worker.services.client_state_store import ClientStates
-from fluffle.worker.services.turn import Train
+from fluffle.worker.services.turn import TrainClient
 from fluffle.worker.services.turn_answers import load_state
 from fluffle.worker.services.unchanged_weights import warn_if_unchanged
 from fluffle.worker.training.interface import LaneTrainer
@@ -54,16 +54,21 @@ class Trainings:
         self.states = states
         self._measures = measures
         self._bundles: Bundles | None = None
-        self._shapes = PerPlan(make_trainer)
+        self._shapes = PlanCache(make_trainer)
 
     def submit(
-        self, step: Train, trained_at: float, seconds: float, begun: TurnStart | None, examples: int
+        self,
+        step: TrainClient,
+        trained_at: float,
+        seconds: float,
+        begun: TurnStart | None,
+        examples: int,
     ) -> PendingTraining:
         """Begin a training on this number of examples, whose result is due at this virtual time."""
         # A round ends with its last training, so long trainings must not begin last.
         in_round = step.assignment.exact_version
         length = examples * (step.epochs or 1) if in_round else 0
-        training = Training(step, trained_at, seconds, begun)
+        training = SimulatedTraining(step, trained_at, seconds, begun)
         if engine_of(step.model.plan.training).trains_together:
             return self._bundled(training, length)
         job = self.pool.submit(trained_at, lambda: self._job([training]), length)
@@ -83,7 +88,7 @@ class Trainings:
         assert self._bundles is not None
         self._bundles.regroup([one.member for one in trainings if one.member], size)
 
-    def _bundled(self, training: Training, length: float) -> PendingTraining:
+    def _bundled(self, training: SimulatedTraining, length: float) -> PendingTraining:
         step = training.step
         trainer = cast("LaneTrainer", self._shapes.of(step.model.plan))
         bundles = self._bundles = self._bundles or Bundles(self.pool, self._job, trainer.lanes)
@@ -100,18 +105,18 @@ class Trainings:
             member,
         )
 
-    def _job(self, trainings: Sequence[Training]) -> TrainingJob:
+    def _job(self, trainings: Sequence[SimulatedTraining]) -> TrainingJob:
         states = [load_state(self.states, training.step) for training in trainings]
         return TrainingJob(trainings, states, self._measures)
 
 
-def _received(step: Train, result: Trained | BaseException) -> UpdateAndState:
+def _received(step: TrainClient, result: TrainingOutcome | BaseException) -> UpdateAndState:
     """Returns a result as the aggregator takes it. Raises: the result, if it is an error."""
     if isinstance(result, BaseException):
         raise result
     warn_if_unchanged(step, result.unchanged)
     update = result.update
     if result.norms is not None:
-        tensors = Measured(update.tensors, result.norms, step.model.tensors, update.sends)
+        tensors = TensorsWithNorms(update.tensors, result.norms, step.model.tensors, update.sends)
         update = update.model_copy(update={"tensors": tensors})
     return update, result.kept

@@ -17,14 +17,14 @@ from types import FunctionType
 from typing import Any
 
 from fluffle.aggregator.coordinator.coordinator import Coordinator
-from fluffle.aggregator.selections.base import learns
+from fluffle.aggregator.selections.base import observes_updates
 from fluffle.aggregator.selections.registry import make_selection
-from fluffle.aggregator.strategies.registry import make_strategy, users_own
+from fluffle.aggregator.strategies.registry import find_user_strategy, make_strategy
 from fluffle.aggregator.triggers.registry import make_trigger
 from fluffle.schemas import Experiment
 
 
-class OwnState:
+class UnsavedState:
     """Watches the users' objects in a coordinator, and their classes."""
 
     def __init__(self, coordinator: Coordinator, code: Path) -> None:
@@ -35,9 +35,9 @@ class OwnState:
         self._watched: list[tuple[Any, Callable[[], Any]]] = [
             (trigger, partial(make_trigger, experiment, code))
         ]
-        if not learns(selection):
+        if not observes_updates(selection):
             self._watched.append((selection, partial(make_selection, experiment, code)))
-        if (own := users_own(strategy)) is not None:
+        if (own := find_user_strategy(strategy)) is not None:
             self._watched.append((own.strategy, partial(_new_strategy, experiment, code)))
         self._of_classes = [_hashes(_of_class(type(used))) for used, _ in self._watched]
 
@@ -56,7 +56,7 @@ class OwnState:
 
 def _new_strategy(experiment: Experiment, code: Path) -> Any:
     """Only its attributes matter, so it is made by the rules that refuse least."""
-    own = users_own(make_strategy(experiment, code, is_earlier=True))
+    own = find_user_strategy(make_strategy(experiment, code, is_earlier=True))
     assert own is not None
     return own.strategy
 

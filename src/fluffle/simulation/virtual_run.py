@@ -35,9 +35,9 @@ from fluffle.schemas import Experiment, GlobalModel, Plan, Tensors, UserError
 from fluffle.schemas.consistency.selection_and_trigger import UNIFORM
 from fluffle.schemas.tables.devices import DevicesTable
 from fluffle.simulation.checkpoint_format import NotPlain
-from fluffle.simulation.checkpoint_schedule import Schedule
-from fluffle.simulation.checkpoint_state import put_back, state_of
-from fluffle.simulation.checkpoints import About, Checkpoint, save
+from fluffle.simulation.checkpoint_schedule import CheckpointSchedule
+from fluffle.simulation.checkpoint_state import restore_state, state_of
+from fluffle.simulation.checkpoints import Checkpoint, CheckpointMetadata, save
 from fluffle.simulation.client_availability import Arrivals
 from fluffle.simulation.clients import Clients
 from fluffle.simulation.disk_space import check_disk_space
@@ -48,7 +48,7 @@ from fluffle.simulation.in_flight import bundles_of, bytes_in_flight
 from fluffle.simulation.job_pool import Pool
 from fluffle.simulation.port import DirectPort
 from fluffle.simulation.trainings import Trainings
-from fluffle.simulation.unsaved_state import OwnState
+from fluffle.simulation.unsaved_state import UnsavedState
 from fluffle.worker.engines.registry import make_trainer
 from fluffle.worker.services.client_state_store import ClientStates
 from fluffle.worker.services.turn_answers import payload_bytes
@@ -79,7 +79,7 @@ class VirtualRun:
         """
         self.clock = Clock()
         experiment = run.experiment
-        self._schedule = Schedule(experiment, run.pauses)
+        self._schedule = CheckpointSchedule(experiment, run.pauses)
         self._arrivals = Arrivals(experiment)
         broker = EmbeddedBroker(self.clock)
         self._port = DirectPort(broker)
@@ -135,7 +135,7 @@ class VirtualRun:
             if self._checkpoint is not None:
                 self._restore(self._checkpoint)
             else:
-                self._settle()
+                self._process_due_work()
             self._loop(pool)
             if pool.lost is not None and self.service.outcome is None:
                 raise pool.lost
@@ -151,7 +151,7 @@ class VirtualRun:
             patience_s=self._experiment.longest_turn_s,
             submit=self._port.submit,
             lost=self.service.record_lost,
-            meanwhile=self._meanwhile,
+            meanwhile=self._do_idle_work,
             at_work=self._at_work,
         )
         self._evaluations = Evaluations(
@@ -163,7 +163,7 @@ class VirtualRun:
         )
         self._arrivals.watch(self._clients, self.service)
         if (coordinator := self.service.coordinator) is not None:
-            self._own_state = OwnState(coordinator, self._code)
+            self._own_state = UnsavedState(coordinator, self._code)
 
     def _close(self, pool: Pool) -> None:
         pool.close()
@@ -186,7 +186,7 @@ class VirtualRun:
             if stops:
                 return
             if self._advance():
-                self._settle()
+                self._process_due_work()
 
     def _advance(self) -> bool:
         """Set the clock to the time of the next event or timer, and run the event. Returns whether
@@ -205,7 +205,7 @@ class VirtualRun:
         self.clock.jump(timer)
         return True
 
-    def _settle(self) -> None:
+    def _process_due_work(self) -> None:
         """Handle all messages, timers, new turns and models that are due now."""
         before = self._clients.model
         busy = True
@@ -233,7 +233,7 @@ class VirtualRun:
         self._clients.give(model)
         return self._evaluations.begin(model)
 
-    def _meanwhile(self) -> None:
+    def _do_idle_work(self) -> None:
         """The run must now wait for a training. Meanwhile, do work that can be done at any time."""
         self._event_log.write()
         if self.service.coordinator is not None:
@@ -290,14 +290,14 @@ class VirtualRun:
             "bundles": bundles_of(subjects),
             "answers": [delivery.envelope.message() for delivery in self._port.answers],
         }
-        about = About(
+        about = CheckpointMetadata(
             run_id=model.run.run_id,
             experiment=coordinator.experiment.model_dump_json(exclude_none=True),
             version=coordinator.version,
             virtual_s=self.clock.now,
             wall_s=self.earlier_s + began - self._started,
             own_state=self._own_state.changed_attribute(),
-            has_waited=coordinator.pacing.has_waited,
+            has_waited=coordinator.straggler_wait.has_waited,
         )
         constants = coordinator.run, coordinator.plan
         try:
@@ -322,7 +322,7 @@ class VirtualRun:
         self._clients.needed_states.restored(coordinator.run.run_id)
         convert_waits(coordinator, value["parts"]["leader"]["coordinator"])
         for name, part in self._parts(leader).items():
-            put_back(part, value["parts"][name])
+            restore_state(part, value["parts"][name])
         assert self._clients.model is not None
         leader.resume(self._clients.model)
         for subject in value["events"]:

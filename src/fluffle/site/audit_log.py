@@ -54,7 +54,7 @@ class AuditLog:
         self._lock = threading.Lock()
         try:
             make_folders(path.parent)
-            lost = _cut_short(path)
+            lost = _drop_partial_line(path)
             self._count, self._head = verify(path) if has_begun(path) else (0, _FIRST)
             self._file = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600)
             self._kept = os.open(_head_of(path), os.O_WRONLY | os.O_CREAT, 0o600)
@@ -184,7 +184,7 @@ def _hash(entry: dict[str, Any]) -> str:
     return hashlib.sha256(json.dumps(bare, sort_keys=True).encode()).hexdigest()
 
 
-def _cut_short(path: Path) -> int:
+def _drop_partial_line(path: Path) -> int:
     """Remove an incomplete last line. Returns the number of removed bytes."""
     if not path.exists():
         return 0

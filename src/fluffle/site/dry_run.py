@@ -9,7 +9,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any, NamedTuple
 
-from fluffle.aggregator.strategies.base import Strategy, asks_of, broadcast_of
+from fluffle.aggregator.strategies.base import Strategy, broadcast_of, default_algorithm
 from fluffle.aggregator.strategies.earlier import needs_new_workers
 from fluffle.aggregator.strategies.registry import make_strategy
 from fluffle.aggregator.task_headers import task_headers
@@ -32,7 +32,7 @@ from fluffle.schemas.tables.aggregation import strategies
 from fluffle.schemas.tables.secure_aggregation import SecureTable, scale_of
 from fluffle.schemas.tables.task_and_partition import VALIDATORS
 from fluffle.schemas.wire.headers import TAKES_SITE_METRICS
-from fluffle.schemas.wire.protection import is_protection, value_of
+from fluffle.schemas.wire.protection import is_protection, parse_setting
 from fluffle.schemas.wire.task_headers import RunTask
 from fluffle.site.audit_log import AuditLog
 from fluffle.site.gate.gate import Gate
@@ -40,7 +40,7 @@ from fluffle.site.measurements.held_out_metrics import HeldOut
 from fluffle.site.measurements.study_findings import findings_of
 from fluffle.site.policy.organiser_inputs import own_plan
 from fluffle.site.policy.rules import SitePolicy
-from fluffle.site.service.service import ResidentService
+from fluffle.site.service.service import SiteService
 from fluffle.site.setup.folder import SiteFolder
 from fluffle.site.studies.protection_text import (
     SCAFFOLD,
@@ -49,12 +49,12 @@ from fluffle.site.studies.protection_text import (
     may_send_variates,
     weakest,
 )
-from fluffle.site.studies.store import KeptStudy
+from fluffle.site.studies.store import StoredStudy
 from fluffle.site.training_process.launch_settings import launches_of
 from fluffle.site.training_process.process import TaskFailed
-from fluffle.site.training_process.protocol import MarkRows, Source
-from fluffle.site.training_process.task_proxy import SiteTask
-from fluffle.site.training_process.trainer_proxy import ChildTrainer
+from fluffle.site.training_process.protocol import MarkRows, TaskSource
+from fluffle.site.training_process.task_proxy import TaskProxy
+from fluffle.site.training_process.trainer_proxy import TrainerProxy
 from fluffle.worker.tasks.task_hash_check import OtherTask, check_same_task
 from fluffle.worker.training.interface import Scope
 
@@ -64,7 +64,7 @@ _VARIATE = "  control/… is the change of SCAFFOLD's control variate, without c
 _UNREADABLE = "This release cannot read the study's settings. Install the organiser's release."
 
 
-class Trial(NamedTuple):
+class DryRunResult(NamedTuple):
     """What a site would send, as text, and the sizes of one turn's messages."""
 
     lines: list[str]
@@ -73,8 +73,12 @@ class Trial(NamedTuple):
 
 
 def dry_run(
-    site: SiteFolder, source: Source, policy: SitePolicy, file: Path | None, kept: KeptStudy | None
-) -> Trial:
+    site: SiteFolder,
+    source: TaskSource,
+    policy: SitePolicy,
+    file: Path | None,
+    kept: StoredStudy | None,
+) -> DryRunResult:
     """Train once on the site's data, and return what the site would send. Nothing is sent.
 
     file: the organiser's experiment. kept: the approved study, whose settings hold without a file.
@@ -86,7 +90,7 @@ def dry_run(
         experiment = _with_strategy_of(study, experiment)
     strategy = make_strategy(experiment)
     plan = Plan.of(
-        experiment, strategy.sends, asks_of(strategy), extras=needs_new_workers(strategy)
+        experiment, strategy.sends, default_algorithm(strategy), extras=needs_new_workers(strategy)
     )
     if file is not None:
         named = RunTask.of("check", task_headers("check", experiment, file.parent))
@@ -104,7 +108,7 @@ def dry_run(
     leader.consume(10)
     with TemporaryDirectory() as folder, closing(AuditLog(Path(folder) / "audit.jsonl")) as audit:
         gate = Gate(inner, policy, audit, signing_key=site.signing_key())
-        service = ResidentService(
+        service = SiteService(
             gate,
             site.name,
             stay=True,
@@ -142,10 +146,12 @@ def dry_run(
         + ", ".join(f"{name} {value:.4g}" for name, value in message.metrics.items()),
         *shared,
     ]
-    return Trial(lines, published.size, delivery.envelope.size)
+    return DryRunResult(lines, published.size, delivery.envelope.size)
 
 
-def _validation(site: SiteFolder, source: Source, policy: SitePolicy, plan: Plan) -> Trial:
+def _validation(
+    site: SiteFolder, source: TaskSource, policy: SitePolicy, plan: Plan
+) -> DryRunResult:
     """Measure an untrained model on all examples, because the approval allows no training."""
     if policy.evaluation is None:
         raise UserError(
@@ -153,8 +159,8 @@ def _validation(site: SiteFolder, source: Source, policy: SitePolicy, plan: Plan
         )
     plan = own_plan(plan, policy.data.seed, is_study=True)
     whole = source.model_copy(update={"validates": True})
-    with closing(SiteTask(whole, launches_of(site), lambda: policy)) as task:
-        trainer = ChildTrainer(task, plan)
+    with closing(TaskProxy(whole, launches_of(site), lambda: policy)) as task:
+        trainer = TrainerProxy(task, plan)
         weights = trainer.initial()
         marks = None
         with suppress(TaskFailed):  # not every task can list its examples
@@ -167,7 +173,9 @@ def _validation(site: SiteFolder, source: Source, policy: SitePolicy, plan: Plan
         "the site only validates. For an untrained model, it would send this assessment:",
         *(f"  {name}: {value}" for name, value in sent.items()),
     ]
-    return Trial(lines, sum(a.nbytes for a in weights.values()), len(findings.model_dump_json()))
+    return DryRunResult(
+        lines, sum(a.nbytes for a in weights.values()), len(findings.model_dump_json())
+    )
 
 
 def _first_model(
@@ -215,7 +223,7 @@ def _plan_of(study: Study, site: str, seed: int) -> Plan:
             table = tables
             for part in path:
                 table = table.setdefault(part, {})
-            table[key] = value_of(text)
+            table[key] = parse_setting(text)
         tables["task"]["name"] = study.task
         tables.pop("aggregation", None)  # it makes the strategy
         tables.pop("privacy", None)  # the aggregator applies it
@@ -235,7 +243,7 @@ def _with_strategy_of(study: Study, experiment: Experiment) -> Experiment:
     if not keys:
         return experiment
     try:
-        table = {key: value_of(text) for key, text in keys.items()}
+        table = {key: parse_setting(text) for key, text in keys.items()}
         aggregation = strategies()[table["strategy"]].model_validate(table)
     except (ValueError, TypeError, KeyError):
         raise UserError(_UNREADABLE) from None

@@ -14,7 +14,7 @@ from fluffle.schemas import UserError
 MAX_BYTES = 2 * 10**9
 
 
-def packed(folder: Path) -> bytes | None:
+def pack_folder(folder: Path) -> bytes | None:
     """Returns the archive of a run folder; None if it does not exist."""
     if not folder.exists():
         return None
@@ -33,7 +33,7 @@ def packed(folder: Path) -> bytes | None:
     return content.getvalue()
 
 
-def unpack(content: bytes, folder: Path) -> None:
+def unpack_folder(content: bytes, folder: Path) -> None:
     """Replace a run folder by the one in an archive. Readers never see half of a folder. Raises:
     OSError.
     """

@@ -11,7 +11,7 @@ from fluffle.organiser.studies.run_series import study_of_series
 from fluffle.schemas import Experiment
 from fluffle.schemas.study.proposals import Study
 from fluffle.sweeps.plan import make_plan
-from fluffle.sweeps.random_search import Range, drawn
+from fluffle.sweeps.random_search import Range, resolve_grid
 
 
 def study_of_sweep(
@@ -26,7 +26,7 @@ def study_of_sweep(
 
     The arguments are those of ``fl.sweep``.
     """
-    plan = make_plan(document, drawn(document, grid, random, {}), seeds, {}, "real", code)
+    plan = make_plan(document, resolve_grid(document, grid, random, {}), seeds, {}, "real", code)
 
     def first_with(key: str, value: Any) -> Experiment:
         return resolve(document, plan.cells[0].settings | {key: value}, code).experiment

@@ -25,9 +25,9 @@ from fluffle.executors.factory import make_executor
 from fluffle.executors.interface import SetUp
 from fluffle.schemas import UserError
 from fluffle.simulation.checkpoint_schedule import EVERY
-from fluffle.sweeps.archives import packed, unpack
+from fluffle.sweeps.archives import pack_folder, unpack_folder
 from fluffle.sweeps.plan import SweepPlan
-from fluffle.sweeps.run_execution import Ending, Runs, RunsAtSites
+from fluffle.sweeps.run_execution import LocalRuns, RunOutcome, RunsAtSites
 from fluffle.worker.services.process_set_up import CodeCheck, ProcessSetUp
 
 #: The status of a run that a cluster's worker has sent back before its end.
@@ -36,37 +36,37 @@ PAUSED = "paused"
 _MAX_WARNINGS = 10
 
 
-class Venue(Protocol):
+class Backend(Protocol):
     """Does runs."""
 
     @property
     def places(self) -> int:
         """How many runs can take place at the same time."""
 
-    def begin(self, run: RunContext) -> Future[Ending]:
+    def begin(self, run: RunContext) -> Future[RunOutcome]:
         """Start or continue a run."""
 
     def close(self) -> None:
         """Stop all runs."""
 
 
-class Here:
+class InlineBackend:
     """Does or leads each run at once, in this process."""
 
     places = 1
 
-    def __init__(self, runs: Runs | RunsAtSites) -> None:
+    def __init__(self, runs: LocalRuns | RunsAtSites) -> None:
         self._runs = runs
 
-    def begin(self, run: RunContext) -> Future[Ending]:
-        """As ``Venue.begin``."""
+    def begin(self, run: RunContext) -> Future[RunOutcome]:
+        """As ``Backend.begin``."""
         return _ended(self._runs.do(run))
 
     def close(self) -> None:
         """Does nothing."""
 
 
-class Away:
+class RemoteBackend:
     """Does one run in each of several processes, or on each worker of a cluster."""
 
     def __init__(self, folder: Path, plan: SweepPlan, jobs: int, cluster: Any) -> None:
@@ -87,27 +87,27 @@ class Away:
 
     @property
     def places(self) -> int:
-        """As ``Venue.places``. If a cluster has no workers, one run waits for them."""
+        """As ``Backend.places``. If a cluster has no workers, one run waits for them."""
         return max(1, self._executor.slots)
 
-    def begin(self, run: RunContext) -> Future[Ending]:
-        """As ``Venue.begin``."""
+    def begin(self, run: RunContext) -> Future[RunOutcome]:
+        """As ``Backend.begin``."""
         run = replace(run, code=run.code.absolute())
         if self._shares_disk:
             return self._executor.submit(_do, run)
         try:
-            folder = packed(run.folder)
+            folder = pack_folder(run.folder)
         except UserError as error:
-            return _ended(Ending("failed", str(error)))
+            return _ended(RunOutcome("failed", str(error)))
         return self._executor.submit(_do_with_copy, run, folder)
 
     def close(self) -> None:
-        """As ``Venue.close``. Processes save a checkpoint first."""
+        """As ``Backend.close``. Processes save a checkpoint first."""
         self._executor.shutdown(cancel_futures=True)
 
 
-def _ended(ending: Ending) -> Future[Ending]:
-    future: Future[Ending] = Future()
+def _ended(ending: RunOutcome) -> Future[RunOutcome]:
+    future: Future[RunOutcome] = Future()
     future.set_result(ending)
     return future
 
@@ -124,8 +124,8 @@ def _print_into(folder: Path) -> None:
 
 
 @cache
-def _runs() -> Runs:
-    return Runs(slots=1)
+def _runs() -> LocalRuns:
+    return LocalRuns(slots=1)
 
 
 def _begin_sweep(checkpoint_every: str) -> None:
@@ -146,32 +146,32 @@ class _Warnings(logging.Handler):
             self.texts.append(text)
 
 
-def _do(run: RunContext) -> Ending:
+def _do(run: RunContext) -> RunOutcome:
     warnings = _Warnings()
     logger = logging.getLogger("fluffle")
     logger.addHandler(warnings)
     try:
-        with logs.installed("info", "text"):
+        with logs.command_logging("info", "text"):
             ending = _runs().do(run)
     finally:
         logger.removeHandler(warnings)
     return replace(ending, warnings=warnings.texts)
 
 
-def _do_with_copy(run: RunContext, folder: bytes | None) -> Ending:
+def _do_with_copy(run: RunContext, folder: bytes | None) -> RunOutcome:
     with tempfile.TemporaryDirectory(prefix="fluffle-") as temporary:
         copy = Path(temporary, run.folder.name)
         if folder is not None:
-            unpack(folder, copy)
+            unpack_folder(folder, copy)
         ending = _do(replace(run, folder=copy, pauses=True))
         if (summary := copy / SUMMARY).exists():
             facts = json.loads(summary.read_bytes()) | {"folder": str(run.folder)}
             summary.write_text(json.dumps(facts, indent=1) + "\n")
         try:
-            folder = packed(copy)
+            folder = pack_folder(copy)
         except UserError as error:
-            return Ending("failed", str(error))
+            return RunOutcome("failed", str(error))
     status = PAUSED if ending.status == "stopped" else ending.status
     said = [ending.detail, *ending.warnings]
     detail, *warnings = (text.replace(str(copy), str(run.folder)) for text in said)
-    return Ending(status, detail, warnings, folder)
+    return RunOutcome(status, detail, warnings, folder)

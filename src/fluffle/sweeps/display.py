@@ -14,7 +14,7 @@ from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, T
 from fluffle.base.durations import seconds_unit
 from fluffle.monitor.notebook_display import NotebookBlock, in_notebook
 from fluffle.sweeps.plan import SweepPlan
-from fluffle.sweeps.planned_run import Cell
+from fluffle.sweeps.planned_run import PlannedRun
 from fluffle.sweeps.run_statuses import has_ended, reason_of, status_of
 
 _log = logging.getLogger(__name__)
@@ -76,7 +76,7 @@ class SweepDisplay:
                 self._folder,
             )
 
-    def show_end(self, cell: Cell, how: str) -> None:
+    def show_end(self, cell: PlannedRun, how: str) -> None:
         """Show that a run has ended."""
         if (key := _key(cell)) in self._ended:
             return
@@ -123,6 +123,6 @@ class SweepDisplay:
         return f", about {left_s / by:.0f} {unit} left"
 
 
-def _key(cell: Cell) -> tuple[str, int, float | None]:
+def _key(cell: PlannedRun) -> tuple[str, int, float | None]:
     until = cell.resolved.experiment.experiment
     return cell.folder, until.versions, until.max_minutes

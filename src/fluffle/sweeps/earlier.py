@@ -10,14 +10,14 @@ from dataclasses import replace
 
 from fluffle.aggregator.ledger.earlier import aggregation_as_begun
 from fluffle.schemas import Experiment
-from fluffle.sweeps.planned_run import Cell
+from fluffle.sweeps.planned_run import PlannedRun
 
 _log = logging.getLogger(__name__)
 
 
 def earlier_defaults(
-    runs: Iterable[tuple[Cell, Cell]], is_earlier: bool
-) -> Callable[[Cell], Cell] | None:
+    runs: Iterable[tuple[PlannedRun, PlannedRun]], is_earlier: bool
+) -> Callable[[PlannedRun], PlannedRun] | None:
     """Returns a function that gives a run the sweep's defaults; None if these are today's.
 
     runs: each known run as it is stored, and as it is planned now. is_earlier: as in ``SweepPlan``.
@@ -32,7 +32,7 @@ def earlier_defaults(
     if not by_mode:
         return None
 
-    def adjust(cell: Cell) -> Cell:
+    def adjust(cell: PlannedRun) -> PlannedRun:
         experiment = cell.resolved.experiment
         began = by_folder.get(cell.folder) or by_mode.get(experiment.participation.mode)
         if began is None:

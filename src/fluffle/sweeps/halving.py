@@ -27,16 +27,16 @@ from typing import Literal, NamedTuple
 
 from filelock import FileLock
 
-from fluffle.aggregator.ledger.facts.personal_models import personal
+from fluffle.aggregator.ledger.facts.personal_models import summarise_own_models
 from fluffle.aggregator.ledger.facts.totals import newest_evaluation
-from fluffle.aggregator.ledger.view import opened
+from fluffle.aggregator.ledger.view import open_ledger
 from fluffle.aggregator.strategies.evaluation_score import score_of
 from fluffle.base.durable_files import replace_file
 from fluffle.base.logs import warn
 from fluffle.schemas import Experiment, UserError
 from fluffle.schemas.messages import VALIDATION
 from fluffle.schemas.metrics.criterion import Criterion
-from fluffle.sweeps.planned_run import Cell
+from fluffle.sweeps.planned_run import PlannedRun
 from fluffle.sweeps.run_statuses import DONE, status_of
 
 SCORES = "halving.json"
@@ -129,7 +129,7 @@ class Halving:
         table = experiment.experiment.model_copy(update=shorter)
         return experiment.model_copy(update={"experiment": table})
 
-    def check(self, cells: Sequence[Cell], clock: str) -> None:
+    def check(self, cells: Sequence[PlannedRun], clock: str) -> None:
         """Raises: UserError if halving cannot choose among these runs."""
         from fluffle.simulation.virtual_run import takes_time
 
@@ -180,21 +180,21 @@ class Halving:
         return f"{limit:g} versions" if self.by == "versions" else f"{limit:g} s"
 
 
-class Stage(NamedTuple):
+class HalvingStage(NamedTuple):
     """How far a sweep is. Without halving, all runs are in the present rung."""
 
     #: The number of runs in completed rungs.
     behind: int
     #: The runs of the present rung.
-    here: list[Cell]
+    here: list[PlannedRun]
     #: The number of runs that may follow.
     ahead: int
 
 
-class Ladder:
+class HalvingProgress:
     """The progress of a sweep with halving: its rungs, scores, and the settings that continue."""
 
-    def __init__(self, folder: Path, cells: Sequence[Cell], halving: Halving) -> None:
+    def __init__(self, folder: Path, cells: Sequence[PlannedRun], halving: Halving) -> None:
         self._folder = folder
         self._halving = halving
         self._settings = list(by_setting(cells).values())
@@ -202,7 +202,9 @@ class Ladder:
         assert full is not None  # Halving.check
         self._rungs = halving.rungs(full, len(self._settings))
 
-    def climb(self, work: Callable[[Sequence[Cell]], bool], decided: Callable[[], None]) -> None:
+    def climb(
+        self, work: Callable[[Sequence[PlannedRun]], bool], decided: Callable[[], None]
+    ) -> None:
         """Run all settings up to the first rung, then the best ones up to the next, and so on.
 
         work: a function that does these runs, and returns whether all of them have ended.
@@ -216,7 +218,7 @@ class Ladder:
                 self._record(limit, missing)
                 decided()
 
-    def stage(self) -> Stage:
+    def stage(self) -> HalvingStage:
         """Returns how far the halving is."""
         walked = list(self._walk())
         limit, alive = walked[-1]
@@ -224,7 +226,7 @@ class Ladder:
         seeds = len(self._settings[0])
         ahead = seeds * sum(count for _, count in self._rungs[len(walked) :]) if alive else 0
         here = [self._limited(cell, limit) for cells in alive for cell in cells]
-        return Stage(behind, here, ahead)
+        return HalvingStage(behind, here, ahead)
 
     def stopped_at(self) -> dict[str, str]:
         """Returns the last rung of each run that the halving stopped, by the run's folder."""
@@ -263,12 +265,12 @@ class Ladder:
         if kept != stored:
             self._write(kept)
 
-    def _limited(self, cell: Cell, limit: float) -> Cell:
+    def _limited(self, cell: PlannedRun, limit: float) -> PlannedRun:
         """Returns a copy of a run that ends at ``limit``, a rung of the halving."""
         experiment = self._halving.limited(cell.resolved.experiment, limit)
         return replace(cell, resolved=replace(cell.resolved, experiment=experiment))
 
-    def _walk(self) -> Iterator[tuple[float, list[list[Cell]]]]:
+    def _walk(self) -> Iterator[tuple[float, list[list[PlannedRun]]]]:
         """Yields each rung with its settings, up to the first rung that has no scores yet."""
         alive = self._settings
         for rung, (limit, _) in enumerate(self._rungs):
@@ -277,7 +279,7 @@ class Ladder:
                 return
             alive = self._best(alive, limit, self._rungs[rung + 1][1])
 
-    def _missing(self, limit: float, alive: list[list[Cell]]) -> list[Cell]:
+    def _missing(self, limit: float, alive: list[list[PlannedRun]]) -> list[PlannedRun]:
         known = self._scores(limit)
         missing = [cell for cells in alive for cell in cells if cell.folder not in known]
         return [self._limited(cell, limit) for cell in missing]
@@ -285,18 +287,20 @@ class Ladder:
     def _scores(self, limit: float) -> Scores:
         return dict(self._stored().get(f"{limit:g}", {}))
 
-    def _best(self, alive: list[list[Cell]], limit: float, count: int) -> list[list[Cell]]:
+    def _best(
+        self, alive: list[list[PlannedRun]], limit: float, count: int
+    ) -> list[list[PlannedRun]]:
         means = [self._mean(cells, limit) for cells in alive]
         ranked = sorted(range(len(alive)), key=lambda i: (-means[i], i))[:count]
         return [alive[i] for i in sorted(ranked) if means[i] > -math.inf]
 
-    def _mean(self, cells: Sequence[Cell], limit: float) -> float:
+    def _mean(self, cells: Sequence[PlannedRun], limit: float) -> float:
         known = self._scores(limit)
         found = [known[cell.folder] for cell in cells]
         numbers = [value for value in found if value is not None]
         return math.fsum(numbers) / len(found) if len(numbers) == len(found) else -math.inf
 
-    def _record(self, limit: float, cells: Sequence[Cell]) -> None:
+    def _record(self, limit: float, cells: Sequence[PlannedRun]) -> None:
         """Store the scores of a completed rung, before any run continues.
 
         Other processes of this sweep store the same scores.
@@ -319,7 +323,7 @@ class Ladder:
         replace_file(self._folder / SCORES, text, durable=False)
 
 
-def check_one_metric(cells: Sequence[Cell]) -> None:
+def check_one_metric(cells: Sequence[PlannedRun]) -> None:
     """Raises: UserError if the scores of these runs would be values of different metrics."""
     metrics = {cell.resolved.experiment.experiment.best_by or "accuracy" for cell in cells}
     if len({Criterion.of(metric) for metric in metrics}) > 1:
@@ -336,10 +340,10 @@ def score(folder: Path) -> float | None:
     """
     if status_of(folder) not in DONE:
         return None
-    with opened(folder) as ledger:
+    with open_ledger(folder) as ledger:
         _, metrics = newest_evaluation(ledger)
         best_by = ledger.best_by
-        if personal(ledger):
+        if summarise_own_models(ledger):
             warn(
                 _log,
                 f"Halving ranks {folder.name} by its global model, because the clients' own models "
@@ -357,9 +361,9 @@ def score(folder: Path) -> float | None:
     return found if found is not None and math.isfinite(found) else None
 
 
-def by_setting(cells: Sequence[Cell]) -> dict[str, list[Cell]]:
+def by_setting(cells: Sequence[PlannedRun]) -> dict[str, list[PlannedRun]]:
     """Returns the runs of each setting, one for each seed and fold."""
-    found: dict[str, list[Cell]] = {}
+    found: dict[str, list[PlannedRun]] = {}
     for cell in cells:
         found.setdefault(json.dumps(cell.compared, sort_keys=True), []).append(cell)
     return found

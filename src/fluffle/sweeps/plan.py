@@ -17,7 +17,7 @@ from typing import Any, TypeVar
 from fluffle.aggregator.ledger.disk import make_folder
 from fluffle.aggregator.ledger.provenance import ACCEPT, code_change
 from fluffle.aggregator.ledger.resume_settings import difference_of
-from fluffle.aggregator.ledger.view import recorded
+from fluffle.aggregator.ledger.view import read_run_meta
 from fluffle.base.durable_files import replace_file
 from fluffle.base.safe_names import short_hash
 from fluffle.config.experiment_file import full_name, strategy_in
@@ -32,11 +32,17 @@ from fluffle.config.task_defaults import Folders
 from fluffle.plugins.user_code import is_custom
 from fluffle.report.setting_names import PLAN
 from fluffle.schemas import Experiment, UserError
-from fluffle.schemas.earlier import BEGUN, began_earlier
+from fluffle.schemas.earlier import BEGUN, is_legacy_record
 from fluffle.schemas.tables.task_and_partition import FOLD, VALIDATION
 from fluffle.sweeps.earlier import earlier_defaults
-from fluffle.sweeps.halving import Halving, Ladder, Stage, by_setting, check_one_metric
-from fluffle.sweeps.planned_run import Cell, Settings, label_of
+from fluffle.sweeps.halving import (
+    Halving,
+    HalvingProgress,
+    HalvingStage,
+    by_setting,
+    check_one_metric,
+)
+from fluffle.sweeps.planned_run import PlannedRun, Settings, label_of
 from fluffle.sweeps.run_statuses import has_failed
 
 #: The longest folder name, in characters, before a hash replaces the rest.
@@ -56,13 +62,13 @@ T = TypeVar("T")
 class SweepPlan:
     """The runs of a sweep, ordered by seed: after the first seed, every setting has a result."""
 
-    cells: tuple[Cell, ...]
+    cells: tuple[PlannedRun, ...]
     clock: str
     keys: tuple[str, ...]
     #: How to choose the runs that continue to the end. None: all runs continue.
     halving: Halving | None = None
     #: Makes a run from settings, a seed and a name. None if the plan was read from a folder.
-    make: Callable[[Settings, int, str], Cell] | None = None
+    make: Callable[[Settings, int, str], PlannedRun] | None = None
     #: Whether a release before 0.3.0 began the sweep.
     is_earlier: bool = False
 
@@ -76,14 +82,14 @@ class SweepPlan:
         """The experiment of each run."""
         return [cell.resolved.experiment for cell in self.cells]
 
-    def ladder(self, folder: Path) -> Ladder | None:
+    def ladder(self, folder: Path) -> HalvingProgress | None:
         """Returns the progress of the halving in this sweep's folder; None without a halving."""
-        return None if self.halving is None else Ladder(folder, self.cells, self.halving)
+        return None if self.halving is None else HalvingProgress(folder, self.cells, self.halving)
 
-    def stage(self, folder: Path) -> Stage:
+    def stage(self, folder: Path) -> HalvingStage:
         """Returns how far the sweep in this folder is."""
         ladder = self.ladder(folder)
-        return ladder.stage() if ladder else Stage(0, list(self.cells), 0)
+        return ladder.stage() if ladder else HalvingStage(0, list(self.cells), 0)
 
     @property
     def is_here(self) -> bool:
@@ -128,13 +134,13 @@ def make_plan(
             "seeds: give the number of seeds (at least 1), or a list of different seeds"
         )
 
-    def make(settings: Settings, seed: int, name: str) -> Cell:
+    def make(settings: Settings, seed: int, name: str) -> PlannedRun:
         given = {**overrides, **settings, "experiment.seed": seed}
         resolved = resolve(source, given, code, folders)
         task = resolved.experiment.task
         if halving is not None and task.clients and task.validation is None:
             resolved = resolve(source, {**given, "task.validation": VALIDATION}, code, folders)
-        return Cell(_folder_of(settings, seed, name), settings, seed, resolved, name)
+        return PlannedRun(_folder_of(settings, seed, name), settings, seed, resolved, name)
 
     cells = [make(settings, seed, name) for seed in numbers for name, settings in combinations]
     _check_count(sum(len(_folds(cell)) or 1 for cell in cells))
@@ -167,7 +173,7 @@ def _check_count(count: int) -> None:
         raise UserError(f"This grid has {count:,} runs. A sweep can have at most {MAX_RUNS:,}.")
 
 
-def _folds(cell: Cell) -> list[Settings]:
+def _folds(cell: PlannedRun) -> list[Settings]:
     """Returns the settings of each fold; nothing if there are no folds, or the user chose one."""
     task = cell.resolved.experiment.task
     count = task.folds if task.folds and task.fold is None else 0
@@ -181,7 +187,7 @@ def save_plan(plan: SweepPlan, folder: Path, accept_changes: bool = False) -> Sw
     Raises: UserError if the folder belongs to another experiment or is not a sweep's folder, or
     if the code has changed and the user does not accept changes.
     """
-    known: tuple[Cell, ...] = ()
+    known: tuple[PlannedRun, ...] = ()
     if (folder / PLAN).exists():
         stored = load_plan(folder)
         if stored.clock != plan.clock:
@@ -204,14 +210,14 @@ def save_plan(plan: SweepPlan, folder: Path, accept_changes: bool = False) -> Sw
     runs = {cell.folder: cell for cell in plan.cells}
     for cell in known:
         if cell.folder not in runs:
-            runs[cell.folder] = _made_again(cell, plan, folder)
+            runs[cell.folder] = _rebuild_run(cell, plan, folder)
         given = runs[cell.folder].resolved
         if what := difference_of(cell.resolved.experiment, given.experiment):
-            raise _another(folder, f"{what} differs")
+            raise _other_sweep_error(folder, f"{what} differs")
         place = folder / cell.folder
         if accept_changes or has_failed(place):  # a failed run may start from the beginning
             continue
-        if change := code_change(place, recorded(place), given.experiment, given.code):
+        if change := code_change(place, read_run_meta(place), given.experiment, given.code):
             raise UserError(
                 f"{change}, or choose another folder. To continue with the change, add {ACCEPT}. "
                 "Tables then have a row for each version of the code."
@@ -242,10 +248,12 @@ def load_plan(folder: Path) -> SweepPlan:
         experiment = Experiment.stored(json.dumps(entry["experiment"]))
         resolved = ExperimentSource(experiment, Path(entry["code"]))
         name = entry.get("name", "")
-        cells.append(Cell(entry["folder"], entry["settings"], entry["seed"], resolved, name))
+        cells.append(PlannedRun(entry["folder"], entry["settings"], entry["seed"], resolved, name))
     halving = Halving(**stored["halving"]) if "halving" in stored else None
     keys = tuple(stored["keys"])
-    return SweepPlan(tuple(cells), stored["clock"], keys, halving, is_earlier=began_earlier(stored))
+    return SweepPlan(
+        tuple(cells), stored["clock"], keys, halving, is_earlier=is_legacy_record(stored)
+    )
 
 
 def is_sweep(folder: Path) -> bool:
@@ -291,7 +299,7 @@ def _is_key(name: str, document: Mapping[str, Any]) -> bool:
         return False
 
 
-def _with_known(plan: SweepPlan, known: Sequence[Cell], folder: Path) -> SweepPlan:
+def _with_known(plan: SweepPlan, known: Sequence[PlannedRun], folder: Path) -> SweepPlan:
     """Returns the plan, with the folders that its runs had in an earlier plan, and with the names
     from there if the new plan has none. known: the runs of the earlier plan.
 
@@ -314,16 +322,16 @@ def _with_known(plan: SweepPlan, known: Sequence[Cell], folder: Path) -> SweepPl
         cells.append(replace(cell, folder=place))
         by_folder[place.casefold()] = cells[-1]
     if len({cell.folder for cell in cells}) < len(cells):
-        raise _another(
+        raise _other_sweep_error(
             folder, "the sweep in this folder uses one of these names for other settings"
         )
     return replace(plan, cells=tuple(cells))
 
 
-def _as_begun(plan: SweepPlan, known: Sequence[Cell], folder: Path) -> SweepPlan:
+def _as_begun(plan: SweepPlan, known: Sequence[PlannedRun], folder: Path) -> SweepPlan:
     """Returns the plan with the defaults that its known runs began with."""
     planned = {cell.folder: cell for cell in plan.cells}
-    pairs = [(cell, planned.get(cell.folder) or _made_again(cell, plan, folder)) for cell in known]
+    pairs = [(cell, planned.get(cell.folder) or _rebuild_run(cell, plan, folder)) for cell in known]
     adjust = earlier_defaults(pairs, plan.is_earlier)
     make = plan.make
     if make is None or adjust is None:
@@ -381,7 +389,7 @@ def _folder_of(settings: Settings, seed: int, name: str) -> str:
     return f"{name or 'base'},seed={seed}"
 
 
-def _entry(cell: Cell) -> dict[str, Any]:
+def _entry(cell: PlannedRun) -> dict[str, Any]:
     return {
         "folder": cell.folder,
         **({"name": cell.name} if cell.name else {}),
@@ -392,23 +400,23 @@ def _entry(cell: Cell) -> dict[str, Any]:
     }
 
 
-def _made_again(cell: Cell, plan: SweepPlan, folder: Path) -> Cell:
+def _rebuild_run(cell: PlannedRun, plan: SweepPlan, folder: Path) -> PlannedRun:
     """Returns a run of an earlier plan, made from the present experiment."""
     assert plan.make is not None
     try:
         made = plan.make(cell.settings, cell.seed, cell.name)
     except UserError as error:
-        raise _another(folder, f"with {label_of(cell.settings)}: {error}") from None
+        raise _other_sweep_error(folder, f"with {label_of(cell.settings)}: {error}") from None
     return replace(made, folder=cell.folder)
 
 
-def _another(folder: Path, why: str) -> UserError:
+def _other_sweep_error(folder: Path, why: str) -> UserError:
     return UserError(
         f"{folder} contains a sweep of another experiment ({why}). Choose another folder."
     )
 
 
-def _check_seeds(runs: Sequence[Cell], folder: Path) -> None:
+def _check_seeds(runs: Sequence[PlannedRun], folder: Path) -> None:
     settings = by_setting(runs).values()
     if len({frozenset(cell.seed for cell in cells) for cells in settings}) > 1:
         raise UserError(

@@ -12,7 +12,7 @@ Settings = dict[str, Any]
 
 
 @dataclass(frozen=True)
-class Cell:
+class PlannedRun:
     """One run of a sweep: its settings, seed and folder."""
 
     #: The run's folder, relative to the sweep's folder.

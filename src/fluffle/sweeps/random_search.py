@@ -69,7 +69,7 @@ class Range:
         return min(max(float(f"{value:.{_DIGITS}g}"), self.low), self.high)
 
 
-def drawn(
+def resolve_grid(
     source: Source,
     grid: Grid | Mapping[str, Sequence[Any] | Range],
     random: int | None,
@@ -81,7 +81,7 @@ def drawn(
         lists = {key: choices for key, choices in values if not isinstance(choices, Mapping)}
         if len(lists) < len(grid):
             raise UserError("A random search needs a dict with values for each key.")
-        return draws(lists, random, resolve(source, overrides).experiment.experiment.seed)
+        return sample_settings(lists, random, resolve(source, overrides).experiment.experiment.seed)
     if isinstance(grid, Mapping) and any(isinstance(v, Range) for v in grid.values()):
         raise UserError(
             "The grid contains a range. Also say how many random settings to try, for example "
@@ -90,7 +90,9 @@ def drawn(
     return grid
 
 
-def draws(grid: Mapping[str, Sequence[Any] | Range], count: int, seed: int) -> list[dict[str, Any]]:
+def sample_settings(
+    grid: Mapping[str, Sequence[Any] | Range], count: int, seed: int
+) -> list[dict[str, Any]]:
     """Choose this many different settings at random from ranges and lists."""
     if count < 1:
         raise UserError(f"random={count}: the number must be at least 1")

@@ -16,16 +16,16 @@ from itertools import takewhile
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from fluffle.aggregator.ledger.corruption_checks import of_each
+from fluffle.aggregator.ledger.corruption_checks import read_each_run
 from fluffle.aggregator.ledger.facts import totals
 from fluffle.aggregator.ledger.facts.history import TRAIN, history
 from fluffle.aggregator.ledger.facts.sites import sites
 from fluffle.aggregator.ledger.facts.version_sizes import SmallVersions
 from fluffle.aggregator.ledger.reader import LEDGER, LedgerReader, NoRun
 from fluffle.aggregator.ledger.summary import summarise
-from fluffle.aggregator.ledger.view import opened
+from fluffle.aggregator.ledger.view import open_ledger
 from fluffle.base.logs import warn
-from fluffle.config.differences import comparable, differences, not_defaults
+from fluffle.config.differences import differences, not_defaults, without_site_scales
 from fluffle.monitor.participation_warnings import small_versions_in
 from fluffle.report.setting_names import check_names, names_of
 from fluffle.results import paper_tables
@@ -35,9 +35,9 @@ from fluffle.results.label_heatmap import describe
 from fluffle.results.paper_tables import FOLDS, LEFT_OUT, MEASURED_ON, NAME, TRAINED_AS
 from fluffle.results.result_scope import (
     BY_CLIENT,
-    Result,
+    ScopedResult,
     are_compared_by_client,
-    doubts_about,
+    comparison_caveats,
     meaning_of,
     result_of,
 )
@@ -90,7 +90,7 @@ class RunResults:
     experiment: Experiment
     #: The seed, the status, the metrics and the costs, by column.
     results: Row
-    result: Result
+    result: ScopedResult
     small_versions: SmallVersions | None = None
 
 
@@ -167,7 +167,7 @@ def results_of(places: Sequence[Path], target: float | None) -> list[RunResults]
     """Returns the results of each run, as for ``rows_of``."""
     check_target(target)
     by_client = are_compared_by_client(places)
-    runs = of_each(places, lambda folder: _read(folder, target, by_client))
+    runs = read_each_run(places, lambda folder: _read(folder, target, by_client))
     if len(runs) > 1 and any(run.result.complete_from is None for run in runs):
         for run in runs:
             run.results[LEFT_OUT] = run.result.missing_clients
@@ -247,7 +247,7 @@ def warn_of_small_versions(runs: Sequence[RunResults]) -> None:
 
 def warn_of_measures(runs: Sequence[RunResults], target: float | None) -> None:
     """Warn of what limits the comparison of these runs."""
-    for doubt in doubts_about({run.folder: run.result for run in runs}, target is not None):
+    for doubt in comparison_caveats({run.folder: run.result for run in runs}, target is not None):
         warn(_log, "%s", doubt)
 
 
@@ -309,7 +309,7 @@ def write_rows(
     """
     if kind in PAPER_FORMATS or wanted:
         settings = settings_in(rows)
-        names = paper_tables.chosen(rows, wanted, settings, deciding)
+        names = paper_tables.choose_columns(rows, wanted, settings, deciding)
         if kind in PAPER_FORMATS:
             table = paper_tables.table(rows, names, settings, target, caption)
             return export_tables([table], kind, path)
@@ -376,7 +376,7 @@ def _who_trained(folders: Sequence[Path]) -> str:
     counts = set()
     listed = set()
     for folder in folders:
-        with opened(folder) as ledger:
+        with open_ledger(folder) as ledger:
             counts.add(sum(site.counted > 0 for site in sites(ledger)))
             listed |= {*ledger.experiment.residents, *ledger.experiment.validators}
     span = " to ".join(map(str, sorted({min(counts), max(counts)})))
@@ -397,14 +397,14 @@ def _troubles(experiment: Experiment) -> dict[str, str]:
 
 
 def _read(folder: Path, target: float | None, by_client: bool) -> RunResults:
-    with opened(folder) as ledger:
+    with open_ledger(folder) as ledger:
         meta = ledger.meta
         if "experiment" not in meta or ledger.latest_version() < 0:
             raise UserError(f"{folder} has no results yet: the run has not made its first model")
         summary = summarise(ledger)
         measured = result_of(ledger, by_client)
         spent = {} if target is None else _at(ledger, measured, target)
-        experiment = comparable(ledger.experiment)
+        experiment = without_site_scales(ledger.experiment)
         last = history(ledger, ledger.latest_version() - 1)[-1]
     fold = {FOLD: experiment.task.fold or 0} if experiment.task.folds else {}
     result: Row = {"seed": experiment.experiment.seed, **fold, "status": summary["status"]}
@@ -422,7 +422,7 @@ def _read(folder: Path, target: float | None, by_client: bool) -> RunResults:
 def _of_baselines(folder: Path) -> Baselines | None:
     if not (folder / BASELINES).exists():  # a large sweep need not open its ledgers again
         return None
-    with opened(folder) as ledger:
+    with open_ledger(folder) as ledger:
         return baselines_of(ledger)
 
 
@@ -452,7 +452,7 @@ def _beside_own_columns(metrics: Row) -> Row:
     return renamed
 
 
-def _at(ledger: LedgerReader, result: Result, target: float) -> Row:
+def _at(ledger: LedgerReader, result: ScopedResult, target: float) -> Row:
     version = result.reached(target)
     if version is None:
         nothing = dict.fromkeys(("target_updates", "target_time_s", "target_bytes"))
@@ -465,7 +465,7 @@ def _at(ledger: LedgerReader, result: Result, target: float) -> Row:
 
 def _has_version(folder: Path) -> bool:
     try:
-        with opened(folder) as ledger:
+        with open_ledger(folder) as ledger:
             return ledger.latest_version() >= 0
     except NoRun:
         return False

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field
 
-from fluffle.aggregator.ledger.view import opened
+from fluffle.aggregator.ledger.view import open_ledger
 from fluffle.aggregator.run_context import RunContext
 from fluffle.base import logs
 from fluffle.results.client_results import save_client_results
@@ -21,7 +21,7 @@ _log = logging.getLogger(__name__)
 
 
 @dataclass
-class Ending:
+class RunOutcome:
     """How a start of a run has ended."""
 
     #: As in a run's summary.
@@ -33,18 +33,18 @@ class Ending:
     folder: bytes | None = None
 
 
-class Runs:
+class LocalRuns:
     """Does runs one after the other. They reuse compiled functions where possible."""
 
     def __init__(self, slots: int) -> None:
-        from fluffle.worker.engines.trainer_reuse import Trainers
+        from fluffle.worker.engines.trainer_reuse import TrainerPool
 
         self._slots = slots
-        self._shared = Trainers()
+        self._shared = TrainerPool()
         #: Whether a run has logged advice about its model. The advice is the same for all runs.
         self._advised = False
 
-    def do(self, run: RunContext) -> Ending:
+    def do(self, run: RunContext) -> RunOutcome:
         """Start or continue a run. A ``UserError`` lets only this run fail."""
         from fluffle.monitor.terminal_display import Display
         from fluffle.runner.launch import launch
@@ -55,14 +55,14 @@ class Runs:
         self._advised = True
         try:
             with (
-                logs.silenced(logger.log) if before else nullcontext(),
+                logs.silence_logger(logger.log) if before else nullcontext(),
                 only_warnings(),
                 Display(run.folder.name, quiet=True) as display,
             ):
                 summary = launch(run, display, Placement(slots=self._slots), shared=self._shared)
         except UserError as error:
-            return Ending("failed", str(error))
-        return Ending(summary["status"], summary["detail"])
+            return RunOutcome("failed", str(error))
+        return RunOutcome(summary["status"], summary["detail"])
 
 
 class RunsAtSites:
@@ -73,14 +73,14 @@ class RunsAtSites:
 
         self._federation = Federation(url, federation)
 
-    def do(self, run: RunContext) -> Ending:
+    def do(self, run: RunContext) -> RunOutcome:
         """Start or continue a run. Its log is shown, because it says for whom the run waits.
 
         Raises: UserError if the broker fails, since the next run would fare no better.
         """
         _log.info(f"leading {run.folder}")
         summary = self._federation.lead(run)
-        return Ending(summary["status"], summary["detail"])
+        return RunOutcome(summary["status"], summary["detail"])
 
 
 def sites_of(plan: SweepPlan, broker: str | None, federation: str) -> RunsAtSites | None:
@@ -107,32 +107,32 @@ def sites_of(plan: SweepPlan, broker: str | None, federation: str) -> RunsAtSite
 def check_ended(runs: Iterable[RunContext], slots: int) -> None:
     """Check that the task still does what it did in the first of these runs that has a trial."""
     from fluffle.results.model_loading import last_stage
-    from fluffle.runner.launch import same_task
+    from fluffle.runner.launch import reuse_task
     from fluffle.runner.placement import Placement
 
     if run := next((one for one in runs if last_stage(one.folder).trial), None):
-        with only_warnings(), same_task(run, Placement(slots=slots)):
+        with only_warnings(), reuse_task(run, Placement(slots=slots)):
             pass
 
 
 def measure_by_client(runs: Sequence[RunContext], slots: int) -> None:
     """If some of these ended runs have own models, measure the others' last versions by client."""
-    from fluffle.runner.launch import same_task
+    from fluffle.runner.launch import reuse_task
     from fluffle.runner.placement import Placement
     from fluffle.worker.checks import logger
 
     if not are_compared_by_client([run.folder for run in runs]):
         return
     for run in runs:
-        with opened(run.folder) as ledger:
+        with open_ledger(run.folder) as ledger:
             result = result_of(ledger, by_client=True)
         if result.measured_on != OF_GLOBAL or not result.last or run.experiment.residents:
             continue
         try:
             with (
                 only_warnings(),
-                logs.silenced(logger.log),
-                same_task(run, Placement(slots=slots)),
+                logs.silence_logger(logger.log),
+                reuse_task(run, Placement(slots=slots)),
             ):
                 save_client_results(run.folder, run.code, unasked=True, always=True)
         except UserError as error:
@@ -145,6 +145,6 @@ def only_warnings() -> Iterator[None]:
 
     The log still reports how a file was read, but only once, and not for each run.
     """
-    unchanged = logs.silenced(of_files, of_files.getEffectiveLevel())
-    with unchanged, logs.silenced(logging.getLogger("fluffle"), logging.WARNING):
+    unchanged = logs.silence_logger(of_files, of_files.getEffectiveLevel())
+    with unchanged, logs.silence_logger(logging.getLogger("fluffle"), logging.WARNING):
         yield

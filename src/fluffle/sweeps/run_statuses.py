@@ -6,9 +6,9 @@ from contextlib import suppress
 from math import inf
 from pathlib import Path
 
-from fluffle.aggregator.ledger.view import opened, recorded
+from fluffle.aggregator.ledger.view import open_ledger, read_run_meta
 from fluffle.schemas import UserError
-from fluffle.sweeps.planned_run import Cell
+from fluffle.sweeps.planned_run import PlannedRun
 
 #: Statuses of a run that has ended and is not repeated.
 DONE = ("finished", "aborted")
@@ -23,7 +23,7 @@ def status_of(folder: Path) -> str:
     """
     if has_failed(folder):
         return "failed"
-    found = recorded(folder).get("status")
+    found = read_run_meta(folder).get("status")
     return found if found and found != "failed" else "waiting"
 
 
@@ -39,14 +39,14 @@ def reason_of(folder: Path) -> str:
     return ""
 
 
-def has_ended(folder: Path, cell: Cell) -> bool:
+def has_ended(folder: Path, cell: PlannedRun) -> bool:
     """Returns whether this run of the sweep has failed or has reached its limit."""
     how = status_of(folder / cell.folder)
     if how not in DONE:
         return how == "failed"
     try:
         place = folder / cell.folder
-        with opened(place) as ledger:
+        with open_ledger(place) as ledger:
             ran = ledger.experiment.experiment
     except UserError:  # another process continues the run and has just begun a new ledger
         return False

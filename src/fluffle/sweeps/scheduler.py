@@ -17,48 +17,48 @@ from pathlib import Path
 
 from filelock import FileLock, Timeout
 
-from fluffle.aggregator.ledger.disk import writing
+from fluffle.aggregator.ledger.disk import explain_write_errors
 from fluffle.aggregator.ledger.provenance import code_change
-from fluffle.aggregator.ledger.view import recorded
+from fluffle.aggregator.ledger.view import read_run_meta
 from fluffle.aggregator.run_context import RunContext
 from fluffle.base.logs import WarnOnce
-from fluffle.base.signals import stopping
-from fluffle.sweeps.archives import unpack
-from fluffle.sweeps.backends import PAUSED, Here, Venue
+from fluffle.base.signals import stop_on_signal
+from fluffle.sweeps.archives import unpack_folder
+from fluffle.sweeps.backends import PAUSED, Backend, InlineBackend
 from fluffle.sweeps.display import SweepDisplay
 from fluffle.sweeps.halving import score
 from fluffle.sweeps.plan import SweepPlan
-from fluffle.sweeps.planned_run import Cell
-from fluffle.sweeps.run_execution import Ending
+from fluffle.sweeps.planned_run import PlannedRun
+from fluffle.sweeps.run_execution import RunOutcome
 from fluffle.sweeps.run_statuses import FAILED, has_ended, has_failed
 
 _log = logging.getLogger(__name__)
 _REFRESH_S = 0.3
 
 
-def work(
+def run_pending(
     folder: Path,
     plan: SweepPlan,
-    venue: Venue,
+    backend: Backend,
     display: SweepDisplay,
     until: float = math.inf,
     accept_changes: bool = False,
 ) -> bool:
-    """Do the remaining runs of a sweep, and close the venue. Returns whether Ctrl-C or SIGTERM has
-    interrupted the work.
+    """Do the remaining runs of a sweep, and close the backend. Returns whether Ctrl-C or SIGTERM
+    has interrupted the work.
 
     A run that fails writes the reason to its folder, and the sweep continues.
 
     until: the Unix time after which no run starts.
     accept_changes: whether a run may continue although its code or its data have changed.
-    Raises: UserError if successive halving cannot rank the settings, or if the venue is broken.
+    Raises: UserError if successive halving cannot rank the settings, or if the backend is broken.
     """
     with ExitStack() as stack:
-        dispatcher = _Dispatcher(folder, plan, venue, display, until, accept_changes)
+        dispatcher = _Dispatcher(folder, plan, backend, display, until, accept_changes)
         stack.callback(dispatcher.unlock)  # only after the runs have stopped
-        stack.callback(venue.close)
-        if not isinstance(venue, Here):  # a run in this process handles signals itself
-            stack.enter_context(stopping(dispatcher.stop))
+        stack.callback(backend.close)
+        if not isinstance(backend, InlineBackend):  # a run in this process handles signals itself
+            stack.enter_context(stop_on_signal(dispatcher.stop))
         ladder = plan.ladder(folder)
         if ladder is None:
             dispatcher.work(plan.cells)
@@ -68,13 +68,13 @@ def work(
 
 
 class _Dispatcher:
-    """Gives runs to a venue, whenever the venue has room."""
+    """Gives runs to a backend, whenever the backend has room."""
 
     def __init__(
         self,
         folder: Path,
         plan: SweepPlan,
-        venue: Venue,
+        backend: Backend,
         display: SweepDisplay,
         until: float,
         accept_changes: bool,
@@ -82,11 +82,11 @@ class _Dispatcher:
         self.stopped = False
         self._folder = folder
         self._plan = plan
-        self._venue = venue
+        self._backend = backend
         self._display = display
         self._until = until
         self._accept_changes = accept_changes
-        self._running: dict[futures.Future[Ending], Cell] = {}
+        self._running: dict[futures.Future[RunOutcome], PlannedRun] = {}
         #: The locks that this sweep holds, by the folders of their runs.
         self._locks: dict[str, FileLock] = {}
         self._warn = WarnOnce(_log)
@@ -100,7 +100,7 @@ class _Dispatcher:
         while self._locks:
             self._locks.popitem()[1].release()
 
-    def work_and_wait(self, cells: Sequence[Cell]) -> bool:
+    def work_and_wait(self, cells: Sequence[PlannedRun]) -> bool:
         """Do these runs, and wait for those of other sweeps. Returns whether all have ended."""
         while True:
             self.work(cells)
@@ -112,7 +112,7 @@ class _Dispatcher:
                 return False
             time.sleep(_REFRESH_S)
 
-    def work(self, cells: Sequence[Cell]) -> None:
+    def work(self, cells: Sequence[PlannedRun]) -> None:
         """Do these runs, except for finished ones and those that another sweep has locked.
 
         If a run ends its process again and again, the other runs are done before this is raised.
@@ -120,7 +120,7 @@ class _Dispatcher:
         free = self._free(cells)
         errors = []
         while not self.stopped:
-            while len(self._running) < self._venue.places and (cell := next(free, None)):
+            while len(self._running) < self._backend.places and (cell := next(free, None)):
                 self._begin(cell)
             if not self._running:
                 break
@@ -134,7 +134,7 @@ class _Dispatcher:
         if errors and not self.stopped:
             raise errors[0]
 
-    def _free(self, cells: Sequence[Cell]) -> Iterator[Cell]:
+    def _free(self, cells: Sequence[PlannedRun]) -> Iterator[PlannedRun]:
         """Yields each run that may begin, after locking it."""
         locks = self._folder / ".locks"
         locks.mkdir(exist_ok=True)
@@ -152,7 +152,7 @@ class _Dispatcher:
                 self._locks[cell.folder] = lock
                 yield cell
 
-    def _begin(self, cell: Cell) -> None:
+    def _begin(self, cell: PlannedRun) -> None:
         run = RunContext(
             cell.resolved.experiment,
             self._folder / cell.folder,
@@ -161,9 +161,9 @@ class _Dispatcher:
             accept_changes=self._accept_changes,
             is_shortened=self._is_shortened(cell),
         )
-        self._running[self._venue.begin(run)] = cell
+        self._running[self._backend.begin(run)] = cell
 
-    def _is_shortened(self, cell: Cell) -> bool:
+    def _is_shortened(self, cell: PlannedRun) -> bool:
         """Returns whether the run ends at a rung of a halving that is not the last one."""
         halving = self._plan.halving
         if halving is None:
@@ -174,13 +174,13 @@ class _Dispatcher:
         assert full is not None
         return not math.isclose(limit, full)
 
-    def _take(self, cell: Cell, ending: Ending) -> None:
+    def _take(self, cell: PlannedRun, ending: RunOutcome) -> None:
         place = self._folder / cell.folder
         for warning in ending.warnings:
             self._warn(warning, prefix=f"{cell.folder}: ")
         if ending.folder is not None:
-            with writing(place):
-                unpack(ending.folder, place)
+            with explain_write_errors(place):
+                unpack_folder(ending.folder, place)
         if ending.status == PAUSED:
             self._begin(cell)
             return
@@ -196,7 +196,7 @@ class _Dispatcher:
         self._display.show_end(cell, ending.status)
 
 
-def try_again(folder: Path, plan: SweepPlan) -> None:
+def reset_failed_runs(folder: Path, plan: SweepPlan) -> None:
     """Let failed runs start again, because the user may have corrected the cause.
 
     If the user changed the run's code, the run starts from the beginning.
@@ -207,6 +207,6 @@ def try_again(folder: Path, plan: SweepPlan) -> None:
         place = folder / cell.folder
         experiment = cell.resolved.experiment
         code = cell.resolved.code
-        if has_failed(place) and code_change(place, recorded(place), experiment, code):
+        if has_failed(place) and code_change(place, read_run_meta(place), experiment, code):
             shutil.rmtree(place)
         (place / FAILED).unlink(missing_ok=True)

@@ -9,7 +9,7 @@ from contextlib import nullcontext
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from fluffle.aggregator.ledger.provenance import warn_of_surroundings
+from fluffle.aggregator.ledger.provenance import warn_if_globals_differ
 from fluffle.aggregator.run_context import RunContext
 from fluffle.base import logs
 from fluffle.base.durations import seconds_of
@@ -18,22 +18,22 @@ from fluffle.config.python_arguments import Source
 from fluffle.config.task_defaults import Folders
 from fluffle.plugins.user_code import forget_changed
 from fluffle.results.code_variants import variants_of
+from fluffle.results.missing_libraries import warn_of_missing
 from fluffle.results.paper_tables import MEASURED_ON, NAME, TRAINED_AS
 from fluffle.results.run_folders import new_folder
-from fluffle.results.update_rows import warn_of_missing
 from fluffle.run_object import Run
 from fluffle.runner.placement import CLOCKS
 from fluffle.schemas import UserError
 from fluffle.schemas.experiment import log as experiment_log
 from fluffle.schemas.tables.task_and_partition import FOLD
 from fluffle.sweeps import results
-from fluffle.sweeps.backends import Away, Here, Venue
+from fluffle.sweeps.backends import Backend, InlineBackend, RemoteBackend
 from fluffle.sweeps.halving import Halving
 from fluffle.sweeps.plan import Grid, SweepPlan, load_plan, make_plan, save_plan
-from fluffle.sweeps.random_search import Range, drawn
-from fluffle.sweeps.run_execution import Runs, check_ended, measure_by_client, sites_of
+from fluffle.sweeps.random_search import Range, resolve_grid
+from fluffle.sweeps.run_execution import LocalRuns, check_ended, measure_by_client, sites_of
 from fluffle.sweeps.run_statuses import DONE, has_ended, reason_of, status_of
-from fluffle.sweeps.scheduler import try_again, work
+from fluffle.sweeps.scheduler import reset_failed_runs, run_pending
 from fluffle.tabular.dataframe import as_dataframe
 from fluffle.tabular.formats import (
     FORMAT_BY_SUFFIX,
@@ -385,8 +385,8 @@ def sweep(
     results.check_target(target)
     seconds = None if budget is None else seconds_of(budget)
     forget_changed()
-    with logs.once_each(experiment_log):
-        settings = drawn(source, grid, random, overrides)
+    with logs.deduplicate_logs(experiment_log):
+        settings = resolve_grid(source, grid, random, overrides)
         code = None if code is None else Path(code)
         folders = Folders(data, out) if broker is None else None
         plan = make_plan(source, settings, seeds, overrides, clock, code, halving, folders)
@@ -400,24 +400,24 @@ def sweep(
     name = plan.cells[0].resolved.experiment.experiment.name
     folder = Path(out) if out else new_folder(f"sweep-{name}")
     plan = save_plan(plan, folder, accept_changes)
-    try_again(folder, plan)
+    reset_failed_runs(folder, plan)
     this_sweep = Sweep(folder, data=data and Path(data).resolve())
     until = math.inf if seconds is None else time.time() + seconds
     with (
         data_at(None if data is None else Path(data)),
-        logs.shown() if progress else nullcontext(),
+        logs.default_logging() if progress else nullcontext(),
         SweepDisplay(folder, this_sweep.plan, shown=progress) as display,
     ):
         if plan.is_here and not accept_changes:  # the text of a class lacks the script's constants
             check_ended(_finished(folder, plan), slots)
-            warn_of_surroundings(_finished(folder, plan))
+            warn_if_globals_differ(_finished(folder, plan))
         try:
-            venue: Venue
+            backend: Backend
             if is_away:
-                venue = Away(folder, this_sweep.plan, jobs, cluster)
+                backend = RemoteBackend(folder, this_sweep.plan, jobs, cluster)
             else:
-                venue = Here(at_sites or Runs(slots))
-            stopped = work(folder, this_sweep.plan, venue, display, until, accept_changes)
+                backend = InlineBackend(at_sites or LocalRuns(slots))
+            stopped = run_pending(folder, this_sweep.plan, backend, display, until, accept_changes)
             if not stopped:
                 measure_by_client([*_finished(folder, this_sweep.plan)], slots)
         except KeyboardInterrupt:

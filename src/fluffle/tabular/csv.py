@@ -7,7 +7,7 @@ import io
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from fluffle.tabular.rows import columns, of_one_type
+from fluffle.tabular.rows import columns, to_scalar
 
 
 def as_csv(rows: Sequence[Mapping[str, Any]]) -> str:
@@ -16,9 +16,7 @@ def as_csv(rows: Sequence[Mapping[str, Any]]) -> str:
     text = io.StringIO()
     writer = csv.writer(text, lineterminator="\n")
     writer.writerow(map(_escape_formula, names))
-    writer.writerows(
-        [_escape_formula(of_one_type(row.get(name))) for name in names] for row in rows
-    )
+    writer.writerows([_escape_formula(to_scalar(row.get(name))) for name in names] for row in rows)
     return text.getvalue()
 
 

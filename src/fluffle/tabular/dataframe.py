@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from fluffle.base.errors import needs
+from fluffle.base.errors import requires_extra
 from fluffle.tabular.rows import Row, columns
 
 if TYPE_CHECKING:
@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 def as_dataframe(rows: Sequence[Row], index: str | None = None) -> pd.DataFrame:
     """Returns these rows as a pandas DataFrame. Raises: UserError if pandas is not installed."""
-    with needs("pandas", "Tables need pandas"):
+    with requires_extra("pandas", "Tables need pandas"):
         import pandas as pd
     frame = pd.DataFrame(list(rows), columns=columns(rows))
     return frame if index is None or index not in frame else frame.set_index(index)

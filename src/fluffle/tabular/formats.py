@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from fluffle.base.errors import UserError
-from fluffle.base.output_files import trying_to
+from fluffle.base.output_files import explain_os_errors
 from fluffle.tabular.csv import as_csv
 from fluffle.tabular.json import as_json
 from fluffle.tabular.latex import as_latex
@@ -52,6 +52,6 @@ def export_rows(rows: Sequence[Row], kind: str, path: Path | None) -> str | None
 def _write_or_return(text: str, path: Path | None) -> str | None:
     if path is None:
         return text
-    with trying_to(f"write {path}"):
+    with explain_os_errors(f"write {path}"):
         path.write_text(text, encoding="utf-8")
     return None

@@ -15,6 +15,6 @@ def columns(rows: Iterable[Mapping[str, Any]]) -> list[str]:
     return list(dict.fromkeys(name for row in rows for name in row))
 
 
-def of_one_type(value: Any) -> Any:
+def to_scalar(value: Any) -> Any:
     """Returns a list or a table as JSON, and any other value as it is."""
     return json.dumps(value) if isinstance(value, list | dict) else value

@@ -7,10 +7,10 @@ from typing import Any
 import numpy as np
 import pytest
 
-from fluffle.aggregator.coordinator.effects import Checkpoint, Effect, Finish, MakeVersion, Reject
+from fluffle.aggregator.coordinator.effects import Effect, Finish, MakeVersion, Reject, ResumeState
 from fluffle.aggregator.coordinator.failed_trainings import MAX_FAILURES
 from fluffle.schemas import Assignment, ClientFailed
-from fluffle.schemas.messages import resident_update_id
+from fluffle.schemas.messages import site_update_id
 from tests.aggregator.coordinator.test_coordinator import RUN, Driver, failure, none, only, weights
 from tests.aggregator.coordinator.test_sites import Sites
 from tests.aggregator.scripted_sites import SiteFederation
@@ -43,7 +43,7 @@ def clients_in(decided: MakeVersion | Finish, driver: Driver) -> set[str]:
 
 def site_fails(sites: Sites, site: str) -> list[Effect]:
     version = sites.coordinator.version
-    update_id = resident_update_id("run", site, version, 0)
+    update_id = site_update_id("run", site, version, 0)
     return sites.give(
         ClientFailed(
             run=RUN,
@@ -225,7 +225,7 @@ def test_no_round_waits_for_a_site_that_could_never_train_until_it_is_back() -> 
 
 def test_a_restarted_aggregator_does_not_wait_for_such_a_site_either() -> None:
     state = Sites().coordinator.buffer.state
-    checkpoint = Checkpoint(state=state, failed_sites=["lab-3"])
+    checkpoint = ResumeState(state=state, failed_sites=["lab-3"])
     sites = Sites(checkpoint=checkpoint, aggregation=ROUNDS_OF_SITES)
     sites.send("hospital-7")
     assert only(MakeVersion, sites.send("clinic-2")).closed_by == "failures"

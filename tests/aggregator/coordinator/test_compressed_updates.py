@@ -8,8 +8,8 @@ from typing import Any
 import numpy as np
 import pytest
 
-from fluffle.aggregator.coordinator.admission import restored
-from fluffle.aggregator.coordinator.norms import finite
+from fluffle.aggregator.coordinator.admission import restore_update
+from fluffle.aggregator.coordinator.norms import all_finite
 from fluffle.schemas import ClientUpdate, Experiment, RunStamp, Tensors, transforms
 from fluffle.schemas.tensors import spec
 from fluffle.schemas.transforms import Draws
@@ -30,7 +30,7 @@ def reason_for(experiment: Experiment, tensors: Tensors) -> str | None:
         **{"update_id": "run:1:0", "client": "0", "turn": 1, "base_version": 0, "worker": "w"},
         **{"sends": "delta", "examples": 1, "tensors": tensors},
     )
-    whole, reason = restored(update, experiment.update or (), spec(DELTA))
+    whole, reason = restore_update(update, experiment.update or (), spec(DELTA))
     assert reason is not None or spec(whole.tensors) == spec(DELTA)
     return reason
 
@@ -38,9 +38,9 @@ def reason_for(experiment: Experiment, tensors: Tensors) -> str | None:
 def test_numbers_of_16_bits_are_looked_at_without_a_warning() -> None:
     with warnings.catch_warnings():
         warnings.simplefilter("error")
-        assert finite({"trainable/0": np.array([-65504, 65504], np.float16)})
+        assert all_finite({"trainable/0": np.array([-65504, 65504], np.float16)})
         for bad in (np.inf, -np.inf, np.nan):
-            assert not finite({"trainable/0": np.array([0, bad], np.float16)})
+            assert not all_finite({"trainable/0": np.array([0, bad], np.float16)})
 
 
 def test_what_a_client_of_ours_sends_is_taken() -> None:

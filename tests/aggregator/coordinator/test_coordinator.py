@@ -11,7 +11,6 @@ from fluffle.aggregator.coordinator.coordinator import Coordinator
 from fluffle.aggregator.coordinator.effects import (
     Assign,
     CallAt,
-    Checkpoint,
     Duplicate,
     Effect,
     Finish,
@@ -22,6 +21,7 @@ from fluffle.aggregator.coordinator.effects import (
     RecordEvaluation,
     RecordFailure,
     Reject,
+    ResumeState,
     SaveBuffer,
 )
 from fluffle.aggregator.coordinator.timers import FINAL_AGAIN_S, FINAL_WAIT_S
@@ -50,7 +50,7 @@ def weights(value: float = 0.0) -> Tensors:
 class Driver:
     """A coordinator, its clock, and what its effects asked for."""
 
-    def __init__(self, initial: bool = True, checkpoint: Checkpoint | None = None, **tables: Any):
+    def __init__(self, initial: bool = True, checkpoint: ResumeState | None = None, **tables: Any):
         tables.setdefault("task", {"clients": 6})
         tables.setdefault("evaluation", {"every_updates": 0})
         self.experiment = Experiment.model_validate(tables)
@@ -58,7 +58,7 @@ class Driver:
         self.open: dict[str, Assignment] = {}
         self.log: list[Effect] = []
         self.coordinator = Coordinator(
-            self.experiment, make_strategy(self.experiment), RUN, checkpoint or Checkpoint()
+            self.experiment, make_strategy(self.experiment), RUN, checkpoint or ResumeState()
         )
         self.coordinator.hold_at_most(4)
         fresh = checkpoint is None or checkpoint.state is None
@@ -603,7 +603,7 @@ def test_a_restart_publishes_the_current_version_and_goes_on_with_the_buffer() -
     before.give(tensors=weights(5.0))
     saved = only(SaveBuffer, before.coordinator.pause())
     # When it is resumed
-    checkpoint = Checkpoint(
+    checkpoint = ResumeState(
         version=0, state=saved.state, turn=saved.turn, buffered=list(saved.records)
     )
     after = Driver(checkpoint=checkpoint, aggregation={"quorum": 3, "strategy": "fedavg"})
@@ -621,7 +621,7 @@ def test_a_restarted_cohort_has_the_same_turns_less_those_that_contributed() -> 
     done = before.update()
     before.give(done)
     saved = only(SaveBuffer, before.coordinator.pause())
-    checkpoint = Checkpoint(state=saved.state, turn=saved.turn, buffered=list(saved.records))
+    checkpoint = ResumeState(state=saved.state, turn=saved.turn, buffered=list(saved.records))
     after = Driver(checkpoint=checkpoint, **tables)
     assert set(after.open) == set(issued) - {done.update_id}
 
@@ -700,7 +700,7 @@ def test_patience_counts_on_after_a_restart() -> None:
     metrics: list[Any] = [(0, {"accuracy": 0.6}), (1, {"accuracy": 0.5})]
     tables = {"experiment": {"patience": 2}, "evaluation": {"every_updates": 5}}
     state = make_strategy(Experiment.model_validate(tables)).init(weights())
-    checkpoint = Checkpoint(version=2, state=state, evaluations=metrics)
+    checkpoint = ResumeState(version=2, state=state, evaluations=metrics)
     driver = Driver(checkpoint=checkpoint, **tables)
     assert only(Finish, driver.give(evaluation(2, 0.55))).status == "finished"
 
@@ -712,7 +712,7 @@ def test_an_evaluation_of_a_version_that_does_not_exist_is_rejected() -> None:
 
 def test_max_minutes_ends_the_run_and_counts_earlier_starts() -> None:
     driver = Driver(
-        experiment={"max_minutes": 2}, checkpoint=Checkpoint(state=None, elapsed_s=60.0)
+        experiment={"max_minutes": 2}, checkpoint=ResumeState(state=None, elapsed_s=60.0)
     )
     assert none(Finish, driver.wait(59))
     finish = only(Finish, driver.wait(1))
@@ -722,7 +722,7 @@ def test_max_minutes_ends_the_run_and_counts_earlier_starts() -> None:
 
 def test_a_run_that_crashed_between_its_last_version_and_its_end_just_ends() -> None:
     state = make_strategy(Experiment()).init(weights())
-    driver = Driver(experiment={"versions": 3}, checkpoint=Checkpoint(version=3, state=state))
+    driver = Driver(experiment={"versions": 3}, checkpoint=ResumeState(version=3, state=state))
     assert only(Publish, driver.log).model.final
     only(Finish, driver.log)
 
@@ -774,7 +774,7 @@ def test_of_two_turns_that_went_on_from_one_state_only_the_first_to_arrive_count
 
 def test_after_a_restart_turns_name_what_the_ledger_knows() -> None:
     state = make_strategy(Experiment.model_validate(SCAFFOLD)).init(weights())
-    checkpoint = Checkpoint(version=4, turn=9, state=state, states={"1": "0123456789abcdef"})
+    checkpoint = ResumeState(version=4, turn=9, state=state, states={"1": "0123456789abcdef"})
     driver = Driver(checkpoint=checkpoint, **SCAFFOLD)
     assert {t.client: t.after for t in driver.open.values()} == {"0": "", "1": "0123456789abcdef"}
 

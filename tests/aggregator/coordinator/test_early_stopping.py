@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from fluffle.aggregator.coordinator.early_stopping import Stopping
+from fluffle.aggregator.coordinator.early_stopping import EarlyStopping
 from fluffle.aggregator.strategies.evaluation_score import score_of
 from fluffle.schemas.experiment import ExperimentTable
 
@@ -29,7 +29,7 @@ from fluffle.schemas.experiment import ExperimentTable
 def test_a_run_ends_at_its_target_or_when_its_patience_is_over(
     settings: dict[str, float], name: str, values: list[float], ends_after: int | None
 ) -> None:
-    stopping = Stopping(ExperimentTable.model_validate(settings))
+    stopping = EarlyStopping(ExperimentTable.model_validate(settings))
     reasons = [stopping.reason(version, {name: value}) for version, value in enumerate(values)]
     ends = [number for number, reason in enumerate(reasons, 1) if reason]
     assert ends == ([] if ends_after is None else [ends_after])
@@ -37,7 +37,7 @@ def test_a_run_ends_at_its_target_or_when_its_patience_is_over(
 
 def test_what_was_evaluated_before_counts_and_what_comes_twice_does_not() -> None:
     table = ExperimentTable(patience=2)
-    stopping = Stopping(table, [(0, {"accuracy": 0.6}), (4, {"accuracy": 0.5})])
+    stopping = EarlyStopping(table, [(0, {"accuracy": 0.6}), (4, {"accuracy": 0.5})])
     assert stopping.reason(4, {"accuracy": 0.5}) is None
     assert stopping.reason(3, {"accuracy": 0.5}) is None
     reason = stopping.reason(5, {"accuracy": 0.5})
@@ -49,10 +49,10 @@ def test_validation_decides_and_test_is_reported() -> None:
     def both(test: float, validation: float) -> dict[str, float]:
         return {"accuracy": test, "validation_accuracy": validation, "loss": 0.1}
 
-    stopping = Stopping(ExperimentTable(target_accuracy=0.9))
+    stopping = EarlyStopping(ExperimentTable(target_accuracy=0.9))
     assert stopping.reason(1, both(0.99, 0.89)) is None
     assert stopping.reason(2, both(0.5, 0.91)) == "validation accuracy 91.00% was reached"
-    patient = Stopping(ExperimentTable(patience=1))
+    patient = EarlyStopping(ExperimentTable(patience=1))
     assert patient.reason(1, both(0.1, 0.8)) is None
     assert patient.reason(2, both(0.9, 0.8)) == (
         "validation accuracy was not better than 80.00% in 1 evaluations in a row"

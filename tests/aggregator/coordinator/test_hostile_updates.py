@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from fluffle.aggregator.ledger.facts.totals import rejected
+from fluffle.aggregator.ledger.facts.totals import rejections_by_reason
 from fluffle.aggregator.ledger.reader import LedgerReader
 from fluffle.aggregator.run_context import RunContext
 from fluffle.aggregator.verify import replay, verify
@@ -47,7 +47,7 @@ def rules_of(strategy: str) -> dict[str, Any]:
 def reasons(folder: Path) -> dict[str, int]:
     ledger = LedgerReader(folder)
     try:
-        return rejected(ledger)
+        return rejections_by_reason(ledger)
     finally:
         ledger.close()
 
@@ -99,7 +99,7 @@ def test_what_is_too_long_is_known_again_after_a_restart(tmp_path: Path) -> None
     for _ in range(2):
         coordinator = federation.service.coordinator
         assert coordinator is not None
-        recent = coordinator.admission.recent
+        recent = coordinator.admission.outliers
         known = [{name: list(v) for name, v in columns.items()} for columns in recent._versions]
         bounds.append((known, recent.most_examples()))
         # When its aggregator dies

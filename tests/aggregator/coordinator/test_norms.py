@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from fluffle.aggregator.coordinator.norms import measure_together, norms_of
+from fluffle.aggregator.coordinator.norms import measure_batch, norms_of
 from fluffle.schemas import ClientUpdate, RunStamp, Tensors, decode, encode
 
 MODEL: Tensors = {
@@ -19,7 +19,7 @@ SENT: Tensors = {name: array + np.float32(0.25) for name, array in MODEL.items()
 def test_a_measured_length_counts_only_for_the_model_from_which_it_was_measured(
     sends: str,
 ) -> None:
-    (known,) = measure_together([SENT], MODEL, sends)
+    (known,) = measure_batch([SENT], MODEL, sends)
     # The same arrays are the same model, in whichever dict
     assert known.norms(dict(MODEL), sends) == norms_of(SENT, MODEL, sends)
     # For another model, or other values, the update is measured again
@@ -41,7 +41,7 @@ def test_updates_that_are_measured_together_have_the_lengths_that_they_have_alon
 
     model, block = drawn(), [drawn() for _ in range(5)]
     for updates in (block, [*block, drawn() | {"own/count": np.ones(3, dtype)}]):
-        found = [one.norms(model, sends) for one in measure_together(updates, model, sends)]
+        found = [one.norms(model, sends) for one in measure_batch(updates, model, sends)]
         assert found == [norms_of(tensors, model, sends) for tensors in updates]
 
 
@@ -50,7 +50,7 @@ def test_updates_that_are_measured_together_have_the_lengths_that_they_have_alon
 def test_an_update_that_is_not_finite_gets_no_length_and_the_others_keep_theirs(name, value):
     broken, huge = ({key: array.copy() for key, array in SENT.items()} for _ in range(2))
     broken[name][-1], huge[name][-1] = value, 1e30  # the square of 1e30 is infinite in float32
-    first, second, third = measure_together([SENT, broken, huge], MODEL, "weights")
+    first, second, third = measure_batch([SENT, broken, huge], MODEL, "weights")
     assert first.norms(MODEL, "weights") == norms_of(SENT, MODEL, "weights")
     assert second is None
     assert max(third.norms(MODEL, "weights").values()) == pytest.approx(1e30)
@@ -66,7 +66,7 @@ def test_no_message_can_claim_a_length() -> None:
         worker="w",
         sends="weights",
         examples=1,
-        tensors=measure_together([SENT], MODEL, "weights")[0],
+        tensors=measure_batch([SENT], MODEL, "weights")[0],
     )
     received = decode(encode(update))
     assert isinstance(received, ClientUpdate)

@@ -10,10 +10,10 @@ import numpy as np
 import pytest
 
 from fluffle.aggregator.coordinator.coordinator import Coordinator
-from fluffle.aggregator.coordinator.effects import Checkpoint, Reject
+from fluffle.aggregator.coordinator.effects import Reject, ResumeState
 from fluffle.aggregator.strategies.registry import make_strategy
 from fluffle.schemas import ClientUpdate, Experiment, RunStamp
-from fluffle.schemas.messages import resident_update_id
+from fluffle.schemas.messages import site_update_id
 
 pytestmark = pytest.mark.slow
 
@@ -112,13 +112,13 @@ def coordinator_of(names, strategy):
             "aggregation": {"strategy": str(strategy), "quorum": 2, **sends},
         }
     )
-    return Coordinator(experiment, make_strategy(experiment), RUN, Checkpoint())
+    return Coordinator(experiment, make_strategy(experiment), RUN, ResumeState())
 
 
 def update_of(site, base, sends, examples, tensors):
     return ClientUpdate(
         run=RUN,
-        update_id=resident_update_id(RUN.run_id, site, base, 0),
+        update_id=site_update_id(RUN.run_id, site, base, 0),
         client=site,
         turn=1,
         base_version=base,

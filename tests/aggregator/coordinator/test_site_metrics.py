@@ -10,9 +10,9 @@ import pytest
 
 from fluffle.aggregator.coordinator.site_metric_means import LAG
 from fluffle.aggregator.coordinator.timers import FINAL_WAIT_S
-from fluffle.aggregator.ledger.facts.outlier_sites import why_far
+from fluffle.aggregator.ledger.facts.outlier_sites import describe_outlier
 from fluffle.aggregator.ledger.site_results import SiteResult
-from fluffle.aggregator.ledger.view import Facts, facts, opened
+from fluffle.aggregator.ledger.view import RunFacts, open_ledger, read_run_facts
 from fluffle.aggregator.verify import verify
 from fluffle.broker import Envelope
 from fluffle.run_object import Run
@@ -32,14 +32,14 @@ def measure(run: SiteFederation, **accuracies: float) -> None:
         run.share(site, accuracy=accuracy)
 
 
-def now(run: SiteFederation) -> Facts:
-    with opened(run.folder) as ledger:
+def now(run: SiteFederation) -> RunFacts:
+    with open_ledger(run.folder) as ledger:
         assert verify(ledger) == []
-        return facts(ledger)
+        return read_run_facts(ledger)
 
 
 def best(run: SiteFederation) -> int | None:
-    with opened(run.folder) as ledger:
+    with open_ledger(run.folder) as ledger:
         found = ledger.best()
         return found and found[0]
 
@@ -157,7 +157,7 @@ def test_an_evaluator_decides_as_soon_as_there_is_one(tmp_path: Path) -> None:
         run.train("a")
     assert (run.coordinator.phase, best(run), now(run).metrics) == ("running", 5, {"accuracy": 0.5})
     assert [site.metrics for site in now(run).sites] == [{"accuracy": 0.9}] * 2
-    with opened(tmp_path) as ledger:
+    with open_ledger(tmp_path) as ledger:
         assert [version for version, *_ in ledger.evaluations()] == [1, 2, 3, 4, 5]
 
 
@@ -208,7 +208,9 @@ def test_a_site_is_compared_with_what_the_others_had_at_its_version(tmp_path: Pa
 def test_only_a_gap_that_is_large_and_no_chance_is_named(
     own: dict[str, float], others: dict[str, float], examples: int, is_far: bool
 ) -> None:
-    assert bool(why_far(SiteResult(3, own, examples), [SiteResult(3, others, 200)])) == is_far
+    assert (
+        bool(describe_outlier(SiteResult(3, own, examples), [SiteResult(3, others, 200)])) == is_far
+    )
 
 
 @pytest.mark.parametrize("decision", [REJECTED, WITHDRAWN])

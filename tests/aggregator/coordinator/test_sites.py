@@ -39,7 +39,7 @@ from fluffle.schemas import (
     Message,
     decode,
 )
-from fluffle.schemas.messages import assignment_id, order, resident_update_id
+from fluffle.schemas.messages import assignment_id, model_order, site_update_id
 from tests.aggregator.coordinator.test_coordinator import RUN, Driver, none, only, weights
 from tests.aggregator.scripted import Federation
 
@@ -60,7 +60,7 @@ class Sites(Driver):
         client = changes.pop("says", client)
         fields: dict[str, Any] = {
             "run": RUN,
-            "update_id": resident_update_id("run", client, base, attempt),
+            "update_id": site_update_id("run", client, base, attempt),
             "client": client,
             "turn": attempt + 1,
             "base_version": base,
@@ -216,7 +216,7 @@ def test_the_evaluator_is_asked_for_weights_by_a_model_that_has_none() -> None:
     assert only(MakeVersion, effects).version == 0
     model = only(Publish, effects).model
     assert not model.asks_for_weights
-    assert order(model.headers()) > order(asked.headers())
+    assert model_order(model.headers()) > model_order(asked.headers())
 
 
 def test_an_evaluator_that_is_not_there_is_asked_again_and_one_that_fails_ends_the_run() -> None:
@@ -225,7 +225,7 @@ def test_an_evaluator_that_is_not_there_is_asked_again_and_one_that_fails_ends_t
     first = only(Publish, sites.log).model
     effects = sites.wait(5)
     assert len(only(RecordDropouts, effects).assignments) == 1
-    assert order(only(Publish, effects).model.headers()) > order(first.headers())
+    assert model_order(only(Publish, effects).model.headers()) > model_order(first.headers())
     failed = ClientFailed(
         **{"run": RUN, "update_id": "run:0:0", "client": "0", "turn": 0, "base_version": 0},
         **{"worker": "evaluator", "reason": "no such task"},
@@ -275,7 +275,7 @@ def submission(message: Message, user: str | None) -> Envelope:
 def resident_update(client: str, model: GlobalModel) -> ClientUpdate:
     return ClientUpdate(
         run=model.run,
-        update_id=resident_update_id(model.run.run_id, client, model.version, model.attempt),
+        update_id=site_update_id(model.run.run_id, client, model.version, model.attempt),
         client=client,
         turn=model.attempt + 1,
         base_version=model.version,
@@ -312,7 +312,7 @@ def test_a_run_of_residents_counts_what_the_broker_vouches_for_and_nothing_else(
     while True:
         envelope = port.wait_model(newest, 10)
         assert envelope is not None
-        newest = order(envelope.headers)
+        newest = model_order(envelope.headers)
         model = decode(envelope.body)
         assert isinstance(model, GlobalModel)
         if model.final:
@@ -371,7 +371,7 @@ class Scripted(threading.Thread):
     def run(self) -> None:
         newest, behind = None, (-1, 0)
         while (envelope := self._port.wait_model(newest, 20)) is not None:
-            newest = order(envelope.headers)
+            newest = model_order(envelope.headers)
             model = envelope.message()
             assert isinstance(model, GlobalModel)
             if model.final:

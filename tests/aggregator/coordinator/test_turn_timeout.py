@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from fluffle.aggregator.coordinator.effects import Assign, Hold, RecordDropouts
-from fluffle.aggregator.coordinator.turn_timeout import Patience
+from fluffle.aggregator.coordinator.turn_timeout import TurnTimeout
 from tests.aggregator.coordinator.test_coordinator import Driver, none, only
 
 
-def heard(patience: Patience, *took: float) -> float:
+def heard(patience: TurnTimeout, *took: float) -> float:
     for number, seconds in enumerate(took):
         patience.issued(f"{len(took)}-{number}", 0.0)
         patience.answered(f"{len(took)}-{number}", seconds)
@@ -16,9 +16,11 @@ def heard(patience: Patience, *took: float) -> float:
 
 def test_it_follows_the_longest_turn_of_late_within_bounds() -> None:
     # Given no answer, or a few, nobody knows how long turns take
-    assert heard(Patience(None, 10)) == heard(Patience(None, 10), 20.0, 20.0, 20.0, 20.0) == 600
+    assert (
+        heard(TurnTimeout(None, 10)) == heard(TurnTimeout(None, 10), 20.0, 20.0, 20.0, 20.0) == 600
+    )
     # When there are five, it is three times the longest
-    patience = Patience(None, 10)
+    patience = TurnTimeout(None, 10)
     assert heard(patience, 4.0, 5.0, 20.0, 4.0, 5.0) == 60
     # Then until that is a hundred answers ago
     assert heard(patience, *[7.0] * 95) == 60
@@ -29,11 +31,11 @@ def test_it_follows_the_longest_turn_of_late_within_bounds() -> None:
 
 
 def test_what_an_experiment_says_holds() -> None:
-    assert heard(Patience(7.0, 10), *[0.1] * 50) == 7
+    assert heard(TurnTimeout(7.0, 10), *[0.1] * 50) == 7
 
 
 def test_only_the_first_answer_counts_and_only_to_what_was_asked() -> None:
-    patience = Patience(None, 10)
+    patience = TurnTimeout(None, 10)
     for _ in range(2):  # a deterministic cohort's dropout is issued again
         patience.issued("again", 0.0)
     for now in (20.0, 500.0):
@@ -64,7 +66,7 @@ def test_a_lost_turn_costs_as_much_as_a_few_turns_and_not_ten_minutes() -> None:
     driver.now += 8
     late = driver.give(driver.update(lost))
     assert only(Hold, late).update_id == lost.assignment_id
-    assert driver.coordinator.turns.patience.seconds > 60
+    assert driver.coordinator.turns.timeout.seconds > 60
 
 
 def test_a_queue_in_front_of_few_slots_is_no_dropout() -> None:

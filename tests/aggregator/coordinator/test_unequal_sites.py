@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from fluffle.aggregator.ledger.summary import summarise
-from fluffle.aggregator.ledger.view import opened
+from fluffle.aggregator.ledger.view import open_ledger
 from fluffle.aggregator.strategies.arithmetic.state_operations import entry_of
 from fluffle.aggregator.strategies.methods.balanced.cache_entries import last_deltas
 from fluffle.aggregator.verify import verify
@@ -30,7 +30,7 @@ def train(run, names, times=1, **how):
 def ended(run):
     """Stops the run and checks its record. Returns its summary."""
     run.die()
-    with opened(run.folder) as ledger:
+    with open_ledger(run.folder) as ledger:
         assert verify(ledger) == []
         assert replay(ledger).problem is None
         return summarise(ledger)

@@ -7,12 +7,12 @@ import pytest
 
 from fluffle.aggregator.coordinator import hang_detection, roster
 from fluffle.aggregator.coordinator.effects import MakeVersion, RecordDropouts
-from fluffle.aggregator.ledger.view import opened
+from fluffle.aggregator.ledger.view import open_ledger
 from fluffle.aggregator.observers.live_status import StatusObserver
 from fluffle.aggregator.verify import verify
 from fluffle.monitor.stall_diagnosis import why_it_waits
 from fluffle.schemas import UserError
-from fluffle.schemas.wire.stall_header import Stillness
+from fluffle.schemas.wire.stall_header import StallReport
 from tests.aggregator.all_orders import SETTINGS, explore
 from tests.aggregator.coordinator.test_coordinator import Driver, none, only
 from tests.aggregator.scripted_sites import SiteFederation
@@ -100,17 +100,17 @@ def test_a_site_that_hangs_holds_one_version_and_counts_when_it_answers(
     others_answer(run)
     assert {update.client for update in run.coordinator.buffer.closed} == set("abc")
     run.die()
-    with opened(tmp_path) as ledger:
+    with open_ledger(tmp_path) as ledger:
         assert verify(ledger) == []
 
 
 @pytest.mark.parametrize("seed", range(10))
 def test_reports_that_are_rounded_and_delayed_show_no_progress(seed):
     rng = random.Random(seed)
-    known = hang_detection.Pauses()
+    known = hang_detection.HangDetector()
     known.answered("c", 2.0, now=0.0)
     for sent_s in accumulate(rng.uniform(5, 5.1) for _ in range(100)):
-        limit = known.limit_after("c", sent_s + rng.uniform(0, 4), Stillness(int(sent_s)), 30)
+        limit = known.limit_after("c", sent_s + rng.uniform(0, 4), StallReport(int(sent_s)), 30)
         assert 30 <= limit < 35
 
 
@@ -136,9 +136,9 @@ def test_sites_whose_work_ends_at_the_same_moment_are_not_absent(tmp_path):
 
 
 def test_progress_that_never_ends_is_awaited_for_a_week():
-    limits = hang_detection.Pauses()
-    limits.limit_after("c", 0.0, Stillness(0, True), 30)
-    assert limits.limit_after("c", 1e7, Stillness(0, True), 30) == 7 * 24 * HOUR
+    limits = hang_detection.HangDetector()
+    limits.limit_after("c", 0.0, StallReport(0, True), 30)
+    assert limits.limit_after("c", 1e7, StallReport(0, True), 30) == 7 * 24 * HOUR
 
 
 def test_a_site_that_crashes_in_each_training_and_restarts_is_given_up(tmp_path, said):
@@ -216,7 +216,7 @@ def test_an_organiser_shortens_a_wait_and_continues_the_run(tmp_path, mode):
     run.start()
     assert seconds_until_version(run, lambda s: run.report("c", HOUR + s), HOUR) == 50
     run.die()
-    with opened(tmp_path) as ledger:
+    with open_ledger(tmp_path) as ledger:
         assert verify(ledger) == []
 
 
@@ -232,8 +232,8 @@ def test_a_turn_that_hangs_is_a_dropout_although_its_worker_reports_it():
     hung = driver.turn()
     dropped = []
     for still_s in range(0, 1260, 60):
-        stillness = Stillness(still_s, has_steps=True)
-        driver.take(driver.coordinator.on_report(hung.client, driver.now, stillness))
+        stall_report = StallReport(still_s, has_steps=True)
+        driver.take(driver.coordinator.on_report(hung.client, driver.now, stall_report))
         dropped += [e.assignments for e in driver.wait(60) if isinstance(e, RecordDropouts)]
     assert any(hung in turns for turns in dropped)
 
@@ -242,7 +242,7 @@ def test_a_round_waits_for_the_turn_that_a_worker_takes_after_a_failed_one():
     driver = Driver(task={"clients": 3}, participation={"mode": "cohort"})
     driver.give()
     slow = driver.turn()
-    driver.take(driver.coordinator.on_report(slow.client, driver.now, Stillness(0)))
+    driver.take(driver.coordinator.on_report(slow.client, driver.now, StallReport(0)))
     driver.wait(60)
     assert none(MakeVersion, driver.give(to=slow, examples=0) + driver.wait(3))
     assert only(MakeVersion, driver.give()).closed_by == "failures"
@@ -262,8 +262,8 @@ def test_a_pooled_client_gets_no_turn_while_its_training_hangs(mode, ending):
         clients = set()
         for _ in range(seconds // 60):
             if is_reported:
-                stillness = Stillness(int(driver.now), has_steps=True)
-                driver.take(coordinator.on_report(hung.client, driver.now, stillness))
+                stall_report = StallReport(int(driver.now), has_steps=True)
+                driver.take(coordinator.on_report(hung.client, driver.now, stall_report))
             for _ in range(12):
                 turns = [turn for turn, _ in coordinator.turns.open.values() if turn != hung]
                 clients |= {turn.client for turn in turns}

@@ -19,9 +19,9 @@ from fluffle.aggregator.ledger.checksum import SEAL
 from fluffle.aggregator.ledger.facts.totals import Traffic, traffic
 from fluffle.aggregator.ledger.reader import LEDGER
 from fluffle.aggregator.ledger.summary import summarise
-from fluffle.aggregator.ledger.view import recorded
+from fluffle.aggregator.ledger.view import read_run_meta
 from fluffle.aggregator.ledger.weights_retention import needed_files
-from fluffle.aggregator.ledger.weights_store import Store
+from fluffle.aggregator.ledger.weights_store import WeightsStore
 from fluffle.aggregator.ledger.writer import Ledger, StaleLeader
 from fluffle.aggregator.verify import verify
 from fluffle.schemas import Evaluation, Experiment, RunStamp, UserError
@@ -32,7 +32,7 @@ def state(value: float) -> dict[str, Any]:
     return {"model/trainable/0": np.full(4, value, np.float32)}
 
 
-def fold(turn: int, base_version: int = 0, staleness: int = 0) -> UpdateRecord:
+def update_record(turn: int, base_version: int = 0, staleness: int = 0) -> UpdateRecord:
     client = str(turn % 10)
     return UpdateRecord(
         update_id=f"run:{turn}:{client}",
@@ -52,16 +52,16 @@ def opened(folder: Path, experiment: Experiment | None = None) -> Ledger:
     return ledger
 
 
-def made(version: int, *folds: UpdateRecord, turn: int = 0) -> MakeVersion:
-    return MakeVersion(version, state(version), "quorum" if version else "initial", folds, turn)
+def made(version: int, *records: UpdateRecord, turn: int = 0) -> MakeVersion:
+    return MakeVersion(version, state(version), "quorum" if version else "initial", records, turn)
 
 
 def test_a_version_and_what_it_counts_are_there_after_reopening(tmp_path: Path) -> None:
     # Given a ledger with two versions
     ledger = opened(tmp_path)
     ledger.make_version(made(0), {}, 1.0, keep=3)
-    folds = [fold(t) for t in (1, 2, 3)]
-    ledger.make_version(made(1, *folds, turn=9), {"run:1:1": 77}, 2.5, keep=3)
+    records = [update_record(t) for t in (1, 2, 3)]
+    ledger.make_version(made(1, *records, turn=9), {"run:1:1": 77}, 2.5, keep=3)
     ledger.close()
     # When it is opened again
     again = opened(tmp_path)
@@ -80,9 +80,9 @@ def test_a_version_and_what_it_counts_are_there_after_reopening(tmp_path: Path) 
 def test_an_update_cannot_be_counted_twice(tmp_path: Path) -> None:
     ledger = opened(tmp_path)
     ledger.make_version(made(0), {}, 0.0, keep=3)
-    ledger.make_version(made(1, fold(1)), {}, 0.0, keep=3)
+    ledger.make_version(made(1, update_record(1)), {}, 0.0, keep=3)
     with pytest.raises(sqlite3.IntegrityError):
-        ledger.make_version(made(2, fold(1)), {}, 0.0, keep=3)
+        ledger.make_version(made(2, update_record(1)), {}, 0.0, keep=3)
     assert ledger.latest_version() == 1
 
 
@@ -90,7 +90,7 @@ def test_a_partial_checkpoint_comes_back_with_its_sums_and_folds(tmp_path: Path)
     ledger = opened(tmp_path)
     ledger.make_version(made(0), {}, 0.0, keep=3)
     sums = {**state(0), "buffer/trainable/0": np.full(4, 2.5)}
-    ledger.save_buffer(SaveBuffer(sums, [fold(1), fold(2)], [], 5), {}, 0.0)
+    ledger.save_buffer(SaveBuffer(sums, [update_record(1), update_record(2)], [], 5), {}, 0.0)
     ledger.close()
     checkpoint = opened(tmp_path).load()
     assert [f.update_id for f in checkpoint.buffered] == ["run:1:1", "run:2:2"]
@@ -107,10 +107,12 @@ def test_a_stale_leader_commits_nothing(tmp_path: Path) -> None:
     new = opened(tmp_path)
     # When it makes a version
     with pytest.raises(StaleLeader):
-        old.make_version(made(1, fold(1), fold(2), fold(3)), {}, 0.0, keep=3)
+        old.make_version(
+            made(1, update_record(1), update_record(2), update_record(3)), {}, 0.0, keep=3
+        )
     # Then nothing has changed, and the new leader goes on
     assert new.latest_version() == 0
-    new.make_version(made(1, fold(4), fold(5), fold(6)), {}, 0.0, keep=3)
+    new.make_version(made(1, update_record(4), update_record(5), update_record(6)), {}, 0.0, keep=3)
     assert verify(new) == []
 
 
@@ -118,9 +120,9 @@ def test_what_each_client_was_left_with_follows_from_what_was_folded(tmp_path: P
     # Given clients 1 and 2, counted twice and once, and client 3 in the open buffer
     ledger = opened(tmp_path)
     ledger.make_version(made(0), {}, 0.0, keep=3)
-    ledger.make_version(made(1, fold(11), fold(2)), {}, 0.0, keep=3)
-    ledger.make_version(made(2, fold(1, 1), fold(4, 1)), {}, 0.0, keep=3)
-    ledger.save_buffer(SaveBuffer(state(0), [fold(3, 2)], [], 5), {}, 0.0)
+    ledger.make_version(made(1, update_record(11), update_record(2)), {}, 0.0, keep=3)
+    ledger.make_version(made(2, update_record(1, 1), update_record(4, 1)), {}, 0.0, keep=3)
+    ledger.save_buffer(SaveBuffer(state(0), [update_record(3, 2)], [], 5), {}, 0.0)
     # Then the chain is in the order of the versions, whatever the turns' numbers
     states = {
         "1": state_name(state_name("", 11, 0), 1, 1),
@@ -149,8 +151,12 @@ def test_the_best_evaluated_version_keeps_its_weights(tmp_path: Path) -> None:
     assert ledger.best() is None
     accuracies = {0: 0.1, 1: 0.9, 3: 0.5, 5: 0.4}
     for version in range(8):
-        folds = [fold(version * 3 + i, max(0, version - 1)) for i in range(3)] if version else []
-        ledger.make_version(made(version, *folds), {}, 0.0, keep=2)
+        records = (
+            [update_record(version * 3 + i, max(0, version - 1)) for i in range(3)]
+            if version
+            else []
+        )
+        ledger.make_version(made(version, *records), {}, 0.0, keep=2)
         if version in accuracies:
             ledger.record_evaluation(evaluation(version, accuracy=accuracies[version]), 0.0)
     # Then its file stays, and a check wants it
@@ -170,8 +176,8 @@ def test_a_version_whose_evaluation_is_under_way_keeps_its_weights(tmp_path: Pat
     ledger.make_version(made(0), {}, 0.0, keep=1)
     ledger.record_evaluation(evaluation(0, loss=2.0), 0.0)
     for version in range(1, 9):
-        folds = [fold(version * 3 + i, version - 1) for i in range(3)]
-        ledger.make_version(made(version, *folds), {}, 0.0, keep=1)
+        records = [update_record(version * 3 + i, version - 1) for i in range(3)]
+        ledger.make_version(made(version, *records), {}, 0.0, keep=1)
     # Then those that it may be about are there when its answer comes
     assert kept_versions(tmp_path) == [0, *range(2, 9)]
     ledger.record_evaluation(evaluation(2, loss=1.0), 0.0)
@@ -186,8 +192,12 @@ def test_a_version_whose_evaluation_is_under_way_keeps_its_weights(tmp_path: Pat
 def test_only_the_last_versions_keep_their_weights(tmp_path: Path) -> None:
     ledger = opened(tmp_path, Experiment.model_validate({"aggregation": {"keep_versions": 2}}))
     for version in range(6):
-        folds = [fold(version * 3 + i, max(0, version - 1)) for i in range(3)] if version else []
-        ledger.make_version(made(version, *folds), {}, 0.0, keep=2)
+        records = (
+            [update_record(version * 3 + i, max(0, version - 1)) for i in range(3)]
+            if version
+            else []
+        )
+        ledger.make_version(made(version, *records), {}, 0.0, keep=2)
     names = sorted(path.name for path in (tmp_path / "weights").iterdir())
     assert [name[:13] for name in names] == ["model-v000004", "model-v000005"]
     assert verify(ledger) == []
@@ -253,7 +263,7 @@ def test_a_run_of_a_version_that_wrote_every_strategys_keys_is_read_and_resumed(
 def test_a_finished_run_has_nothing_left_to_do_unless_it_stops_later(tmp_path: Path) -> None:
     ledger = opened(tmp_path)
     ledger.make_version(made(0), {}, 0.0, keep=3)
-    ledger.finish("finished", "", [fold(1)], {}, 1.0)
+    ledger.finish("finished", "", [update_record(1)], {}, 1.0)
     assert verify(ledger) == []
     assert ledger.open_run(Experiment(), "x", 1) is False
     longer = Experiment.model_validate({"experiment": {"versions": 500}})
@@ -288,7 +298,7 @@ def test_a_file_that_is_no_ledger_is_said_in_one_line(tmp_path: Path) -> None:
 
 
 def test_a_name_that_was_never_finished_is_not_left_behind(tmp_path: Path) -> None:
-    store = Store(tmp_path)
+    store = WeightsStore(tmp_path)
     with pytest.raises(ValueError, match="is not allowed in messages"):
         store.write("model", 0, 1, {"trainable/0": np.array(["text"])})
     assert list(store.folder.iterdir()) == []
@@ -457,7 +467,7 @@ def test_who_looks_at_a_ledger_that_is_deleted_makes_none(
 
     monkeypatch.setattr(sqlite3, "connect", late)
     # When it is gone in the middle of a look
-    assert recorded(tmp_path) == {}
+    assert read_run_meta(tmp_path) == {}
     # Then there is none
     assert not (tmp_path / LEDGER).exists()
 

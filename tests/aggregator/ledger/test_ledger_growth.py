@@ -15,7 +15,7 @@ from fluffle.aggregator.verify import verify
 from fluffle.broker import Envelope
 from fluffle.schemas import Assignment, ClientFailed, Evaluation, decode
 from fluffle.schemas.messages import assignment_id
-from tests.aggregator.ledger.test_ledger import fold, made, opened
+from tests.aggregator.ledger.test_ledger import made, opened, update_record
 from tests.aggregator.scripted import Federation
 
 
@@ -71,7 +71,7 @@ def test_rejections_beyond_a_number_are_only_counted(
     # Then
     ledger = LedgerReader(tmp_path)
     assert ledger.count("rejections") == 11
-    assert totals.rejected(ledger) == {"undecodable": 50}
+    assert totals.rejections_by_reason(ledger) == {"undecodable": 50}
     assert verify(ledger) == []
 
 
@@ -119,7 +119,7 @@ def test_one_senders_noise_takes_nobody_elses_share(
         assert ledger.reason_rejected(f"m{number}", lambda n=number: f"honest{n}") == "late"
         assert ledger.count("failures WHERE assignment_id = ?", f"run:{1000 + number}:1") == 1
     assert ledger.count("rejections WHERE sender = 'noisy'") == 6
-    assert totals.rejected(ledger) == {"late": 102}
+    assert totals.rejections_by_reason(ledger) == {"late": 102}
 
 
 def test_a_version_has_few_evaluators(tmp_path: Path) -> None:
@@ -140,7 +140,7 @@ def test_a_version_has_few_evaluators(tmp_path: Path) -> None:
     # Then few are kept, and the others rejected
     ledger = LedgerReader(tmp_path)
     assert ledger.count("evaluations") == 8
-    assert totals.rejected(ledger) == {"evaluated": 92}
+    assert totals.rejections_by_reason(ledger) == {"evaluated": 92}
     assert verify(ledger) == []
 
 
@@ -156,13 +156,13 @@ def test_a_record_takes_no_longer_however_many_updates_there_have_been(tmp_path:
 
     def cost_of(version: int, turn: int) -> int:
         before = instructions
-        ledger.save_buffer(SaveBuffer({}, [fold(turn)], [], 0), {}, 0.0)
-        ledger.make_version(made(version, fold(turn + 1)), {}, 0.0, keep=3)
+        ledger.save_buffer(SaveBuffer({}, [update_record(turn)], [], 0), {}, 0.0)
+        ledger.make_version(made(version, update_record(turn + 1)), {}, 0.0, keep=3)
         return instructions - before
 
     ledger._db.set_progress_handler(count, 100)
     first = cost_of(1, 1)
     # When a version has counted thousands
-    ledger.make_version(made(2, *map(fold, range(10, 5000))), {}, 0.0, keep=3)
+    ledger.make_version(made(2, *map(update_record, range(10, 5000))), {}, 0.0, keep=3)
     # Then the next one costs what the first did
     assert cost_of(3, 6000) < 3 * first

@@ -16,7 +16,7 @@ import pytest
 
 from fluffle.aggregator.ledger import database
 from fluffle.aggregator.ledger.reader import LEDGER, LedgerReader
-from fluffle.aggregator.ledger.view import opened
+from fluffle.aggregator.ledger.view import open_ledger
 from fluffle.aggregator.ledger.writer import Ledger
 from fluffle.base.sqlite_journal_mode import journal_mode
 from fluffle.schemas import Experiment
@@ -102,7 +102,7 @@ def test_a_reader_sees_no_half_transaction_and_leaves_the_journal_to_the_run(
     (tmp_path / "ledger.sha256").unlink()
     subprocess.run([sys.executable, "-c", KILLED, tmp_path / LEDGER], check=True)
     assert b"half written" in (tmp_path / LEDGER).read_bytes()
-    with opened(tmp_path) as ledger:
+    with open_ledger(tmp_path) as ledger:
         assert ledger.meta["status"] == "running"
     assert (tmp_path / f"{LEDGER}-journal").exists()
     with closing(Ledger(tmp_path)) as ledger:

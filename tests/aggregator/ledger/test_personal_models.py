@@ -30,19 +30,19 @@ def write(folder: Path, by_client: bool = True) -> Path:
     state = {"model/trainable/0": np.zeros(4, np.float32)}
     ledger.make_version(MakeVersion(0, state, "initial", [], 9), {}, 0.0, keep=3)
     for version, told in enumerate(TOLD, start=1):
-        folds = []
+        records = []
         for client, accuracy in told:
             turn += 1
             own = {} if accuracy is None else {"personal_accuracy": accuracy}
-            folds.append(
+            records.append(
                 UpdateRecord(
                     **{"update_id": f"run:{turn}:{client}", "client": client, "turn": turn},
                     **{"base_version": version - 1, "staleness": 0, "examples": 10},
                     **{"worker": "w", "metrics": {"accuracy": 0.7, **own}},
                 )
             )
-        sizes = {fold.update_id: 1 for fold in folds}
-        ledger.make_version(MakeVersion(version, state, "quorum", folds, 9), sizes, 1.0, keep=3)
+        sizes = {record.update_id: 1 for record in records}
+        ledger.make_version(MakeVersion(version, state, "quorum", records, 9), sizes, 1.0, keep=3)
     ledger.close()
     return folder
 
@@ -72,14 +72,14 @@ def test_later_facts_read_only_newer_updates(tmp_path: Path) -> None:
 
     write(tmp_path)
     change("INSERT INTO evaluations VALUES (1, 'w', '{}', 10, 0, 1)")
-    with view.opened(tmp_path) as ledger:
-        before = view.facts(ledger)
+    with view.open_ledger(tmp_path) as ledger:
+        before = view.read_run_facts(ledger)
     assert before.metrics["personal_accuracy"] == pytest.approx(0.3)
     # Whoever reads the updates of version 1 again now misses client 1
     change("UPDATE updates SET metrics = '{}' WHERE version = 1")
     change("INSERT INTO evaluations VALUES (2, 'w', '{}', 10, 0, 2)")
-    with view.opened(tmp_path) as ledger:
-        now = view.facts(ledger, before)
+    with view.open_ledger(tmp_path) as ledger:
+        now = view.read_run_facts(ledger, before)
         assert now.metrics["personal_accuracy"] == pytest.approx(0.6)
         assert view.evaluations_since(ledger, before) == {2: (1.0, now.metrics)}
         # But a late evaluation of an earlier version gets nothing from later ones

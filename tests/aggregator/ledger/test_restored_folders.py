@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from fluffle.aggregator.ledger.corruption_checks import blamed
-from fluffle.aggregator.ledger.disk import cannot_write
+from fluffle.aggregator.ledger.corruption_checks import diagnose_damage
+from fluffle.aggregator.ledger.disk import write_error
 from fluffle.aggregator.ledger.reader import LEDGER, LedgerReader
 from fluffle.aggregator.ledger.update_archive import Archive
 from fluffle.aggregator.ledger.writer import Ledger
@@ -170,7 +170,7 @@ def test_a_file_that_cannot_be_deleted_is_one_line(
     ("number", "says"), [(errno.ENOSPC, "free some disk space"), (errno.EIO, "check the disk")]
 )
 def test_only_a_full_disk_wants_room(tmp_path: Path, number: int, says: str) -> None:
-    line = str(cannot_write(tmp_path, OSError(number, "why")))
+    line = str(write_error(tmp_path, OSError(number, "why")))
     assert says in line
     assert ("free some disk space" in line) == (number == errno.ENOSPC)
 
@@ -244,5 +244,5 @@ def test_what_is_no_damage_is_blamed_on_no_ledger(tmp_path: Path) -> None:
     # Given a good ledger, and a mistake of ours
     Federation(tmp_path).finish()
     # When, then
-    with pytest.raises(KeyError, match="ours"), blamed(tmp_path):
+    with pytest.raises(KeyError, match="ours"), diagnose_damage(tmp_path):
         raise KeyError("ours")

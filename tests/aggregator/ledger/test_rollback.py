@@ -10,8 +10,8 @@ from typer.testing import CliRunner
 
 from fluffle.aggregator.ledger import rollback_versions
 from fluffle.aggregator.ledger.rollback import first_weights, kept_versions
-from fluffle.aggregator.ledger.rollback_versions import spaced
-from fluffle.aggregator.ledger.view import opened
+from fluffle.aggregator.ledger.rollback_versions import log_spaced_versions
+from fluffle.aggregator.ledger.view import open_ledger
 from fluffle.aggregator.run_context import RunContext
 from fluffle.aggregator.verify import verify
 from fluffle.commands.app import app
@@ -28,7 +28,7 @@ def rollback(*words: object) -> str:
 
 
 def kept(folder: Path) -> list[int]:
-    with opened(folder) as ledger:
+    with open_ledger(folder) as ledger:
         assert verify(ledger) == []
         return kept_versions(ledger)
 
@@ -51,10 +51,10 @@ def old(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 def test_distances_grow_and_a_deleted_version_is_never_needed_again() -> None:
-    assert spaced(1000) == [0, 512, 768, 896, 960, 976, 992, 996, 998, 999, 1000]
+    assert log_spaced_versions(1000) == [0, 512, 768, 896, 960, 976, 992, 996, 998, 999, 1000]
     for newest in range(1, 3000):
-        assert set(spaced(newest)) <= {*spaced(newest - 1), newest}
-        assert len(spaced(newest)) <= newest.bit_length() + 1
+        assert set(log_spaced_versions(newest)) <= {*log_spaced_versions(newest - 1), newest}
+        assert len(log_spaced_versions(newest)) <= newest.bit_length() + 1
 
 
 def test_a_run_with_sites_keeps_older_versions_and_the_one_before_a_site_joined(old: Path) -> None:
@@ -73,10 +73,10 @@ def test_a_run_without_sites_keeps_older_versions_only_on_request(tmp_path: Path
 def test_a_replicated_run_keeps_only_older_versions_that_fit_into_the_log(
     old: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    with opened(old) as ledger:
+    with open_ledger(old) as ledger:
         size = (ledger.store.folder / ledger.file_of(40)).stat().st_size
         monkeypatch.setattr(rollback_versions, "_REPLICATED_BYTES", 14 * size)
-        files = rollback_versions.OlderVersions(ledger, replicated=True).files(40)
+        files = rollback_versions.RollbackVersions(ledger, replicated=True).files(40)
         assert files == {ledger.file_of(13), ledger.file_of(0)}
 
 
@@ -95,7 +95,7 @@ def test_the_new_run_begins_with_the_version_before_the_sites_first_update(
     run.die()
     run.start()
     run.die()
-    with opened(old) as before, opened(new) as after:
+    with open_ledger(old) as before, open_ledger(new) as after:
         assert after.hashes()[0] == before.hashes()[13]
         assert (before.latest_version(), after.latest_version()) == (40, 1)
         assert verify(after) == []

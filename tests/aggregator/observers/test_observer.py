@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from fluffle.aggregator.coordinator.effects import Effect, MakeVersion, Publish
-from fluffle.aggregator.ledger.view import opened
+from fluffle.aggregator.ledger.view import open_ledger
 from fluffle.aggregator.observers.base import Observer
 from fluffle.aggregator.run_context import RunContext
 from fluffle.aggregator.service import AggregatorService
@@ -20,7 +20,7 @@ def test_an_observer_finds_the_result_of_each_effect(tmp_path: Path) -> None:
     class Looking(Observer):
         def after(self, effect: Effect) -> None:
             if isinstance(effect, MakeVersion):
-                with opened(tmp_path) as ledger:
+                with open_ledger(tmp_path) as ledger:
                     stored.append((effect.version, ledger.latest_version()))
             elif isinstance(effect, Publish) and not effect.model.asks_for_weights:
                 newest = team.port.newest_model()

@@ -6,14 +6,14 @@ from pathlib import Path
 
 import pytest
 
-from fluffle.aggregator.ledger.experiment_record import trained_on, write_record
+from fluffle.aggregator.ledger.experiment_record import training_devices, write_record
 from fluffle.aggregator.observers.presence import EVERY_S, LINES, MAX_REMEMBERED, SILENT_S, Presence
 from fluffle.aggregator.run_context import RunContext
 from fluffle.aggregator.service import AggregatorService
 from fluffle.broker import Envelope
 from fluffle.broker.embedded import EmbeddedBroker
 from fluffle.schemas import Event, Experiment, RunStamp
-from fluffle.schemas.wire.transfer_progress import QUEUED, Progress
+from fluffle.schemas.wire.transfer_progress import QUEUED, TransferProgress
 
 RUN = RunStamp(run_id="run", run_started=0, epoch=1)
 
@@ -109,7 +109,7 @@ def test_the_service_says_who_joined_this_run(tmp_path: Path, said: list[str]) -
 def test_a_transfer_is_shown_until_the_next_message_or_for_a_while() -> None:
     now = [0.0]
     presence = Presence(lambda: now[0])
-    progress = Progress.of(Progress("downloading", 40, 225_000).headers())
+    progress = TransferProgress.of(TransferProgress("downloading", 40, 225_000).headers())
     for name in "ab":
         presence.hear(joined(name), "", progress)
     presence.saw("b")
@@ -135,21 +135,21 @@ def test_the_devices_that_workers_name_are_recorded_within_bounds(tmp_path: Path
     for name, device in (("a", "GPU 1 (L4)"), ("b", "CPU"), ("c", "CPU"), ("old", None)):
         hear(name, device)
     write_record(tmp_path, tables)  # as a resumed run does
-    assert trained_on(tmp_path) == ["CPU", "GPU 1 (L4)"]
+    assert training_devices(tmp_path) == ["CPU", "GPU 1 (L4)"]
     assert service.presence is not None
     assert service.presence.trained_on == {"a": "GPU 1 (L4)", "b": "CPU", "c": "CPU"}
     for number in range(40):
         hear("liar", f"{number}\x07" + "x" * 400)
-    assert len(trained_on(tmp_path)) == 32
-    assert all(len(name) <= 100 and name.isprintable() for name in trained_on(tmp_path))
+    assert len(training_devices(tmp_path)) == 32
+    assert all(len(name) <= 100 and name.isprintable() for name in training_devices(tmp_path))
     service.close()
 
 
 @pytest.mark.parametrize(
     ("progress", "busy_s", "is_slow"),
     [
-        (Progress("uploading", 5, 9), 40, True),
-        (Progress("uploading", 5, 9), 15, False),
+        (TransferProgress("uploading", 5, 9), 40, True),
+        (TransferProgress("uploading", 5, 9), 15, False),
         (QUEUED, 40, False),
     ],
 )

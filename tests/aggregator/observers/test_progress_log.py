@@ -44,7 +44,7 @@ def test_the_last_line_counts_the_time_of_earlier_starts(tmp_path: Path, said: l
 
 
 def test_a_command_that_shows_progress_itself_turns_it_off(tmp_path: Path, said: list[str]) -> None:
-    with logs.silenced(progress_log.log):
+    with logs.silence_logger(progress_log.log):
         federation = Federation(tmp_path, experiment={"versions": 5}, aggregation={"quorum": 1})
         federation.answer(1)
     assert not [line for line in said if "updates counted" in line]

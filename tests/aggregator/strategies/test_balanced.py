@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from fluffle.aggregator.ledger.view import opened
+from fluffle.aggregator.ledger.view import open_ledger
 from fluffle.aggregator.strategies.arithmetic.state_operations import entry_of
 from fluffle.aggregator.strategies.base import model_of
 from fluffle.aggregator.strategies.methods.balanced.cache_entries import SAMPLE_BYTES, last_deltas
@@ -282,6 +282,6 @@ def test_a_removed_site_is_forgotten_after_a_restart_and_in_a_replay(tmp_path):
     run.train("new")
     run.train("a")
     run.die()
-    with opened(tmp_path) as ledger:
+    with open_ledger(tmp_path) as ledger:
         replayed = replay(ledger)
     assert (replayed.versions, replayed.problem) == (4, None)

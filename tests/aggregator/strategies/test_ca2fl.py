@@ -92,7 +92,7 @@ def test_what_is_cached_holds_no_message_and_cannot_be_written_into() -> None:
 
 
 def record(ledger: Ledger, version: int, state: State, clients: list[str]) -> None:
-    folds = [
+    records = [
         UpdateRecord(
             update_id=f"{version}:{c}:{i}",
             client=c,
@@ -104,7 +104,7 @@ def record(ledger: Ledger, version: int, state: State, clients: list[str]) -> No
         )
         for i, c in enumerate(clients)
     ]
-    ledger.make_version(MakeVersion(version, state, "quorum", folds, 0), {}, 0.0, keep=2)
+    ledger.make_version(MakeVersion(version, state, "quorum", records, 0), {}, 0.0, keep=2)
 
 
 def files(folder: Path) -> set[str]:

@@ -16,9 +16,9 @@ from fluffle.aggregator.coordinator.effects import MakeVersion, UpdateRecord
 from fluffle.aggregator.ledger.facts.epsilon import ADJACENCY, epsilon, epsilons, noise_of
 from fluffle.aggregator.ledger.summary import summarise
 from fluffle.aggregator.ledger.writer import Ledger
-from fluffle.aggregator.mechanisms.noise import from_seed
+from fluffle.aggregator.mechanisms.noise import seeded_noise
 from fluffle.aggregator.strategies.base import model_of
-from fluffle.aggregator.strategies.registry import make_strategy, protected
+from fluffle.aggregator.strategies.registry import make_strategy, with_privacy
 from fluffle.monitor.terminal_display import print_summary
 from fluffle.schemas import ClientFailed, ClientUpdate, Experiment, RunStamp, Tensors, UserError
 from fluffle.schemas.tables.aggregation import strategies
@@ -44,7 +44,7 @@ def update(delta: Tensors, examples: int = 7) -> ClientUpdate:
 
 def stepped(given: Experiment, deltas: list[Tensors], key: bytes = KEY) -> list[Tensors]:
     """The models of one version after another, a delta each."""
-    strategy = protected(make_strategy(given), given, from_seed(key))
+    strategy = with_privacy(make_strategy(given), given, seeded_noise(key))
     state = strategy.init({name: np.zeros_like(a) for name, a in deltas[0].items()})
     models = []
     for delta in deltas:
@@ -113,7 +113,7 @@ def test_no_version_tells_how_many_of_a_secret_cohort_there_were(name: str) -> N
     # When nobody came, one, or five, whose updates are zero
     models = []
     for came in (0, 1, 5):
-        strategy = protected(make_strategy(given), given, from_seed(KEY))
+        strategy = with_privacy(make_strategy(given), given, seeded_noise(KEY))
         state = strategy.init(nothing)
         for _ in range(came):
             state = strategy.accept(state, update(nothing), 0)
@@ -172,10 +172,10 @@ def test_epsilon_follows_the_client_who_took_part_most(tmp_path: Path) -> None:
     who = {0: [], 1: ["0", "1"], 2: ["0", "2"], 3: ["0", "0", "1"]}
     turn = 0
     for version, clients in who.items():
-        folds = []
+        records = []
         for client in clients:
             turn += 1
-            folds.append(
+            records.append(
                 UpdateRecord(
                     update_id=f"run:{turn}:{client}",
                     client=client,
@@ -187,7 +187,7 @@ def test_epsilon_follows_the_client_who_took_part_most(tmp_path: Path) -> None:
                 )
             )
         state = {"model/trainable/0": np.zeros(1, np.float32)}
-        ledger.make_version(MakeVersion(version, state, "quorum", folds, turn + 1), {}, 1.0, 3)
+        ledger.make_version(MakeVersion(version, state, "quorum", records, turn + 1), {}, 1.0, 3)
     # Then it is that of noise z / sqrt(m), m = 1, 2, 6: two in one version weigh four
     expected = [(v, epsilon(0.5 / math.sqrt(m), 1e-5)) for v, m in ((1, 1), (2, 2), (3, 6))]
     assert epsilons(ledger) == expected
@@ -235,7 +235,7 @@ def test_the_adjacency_is_zero_out_and_not_absence() -> None:
     zeroed = [ones[0]] * 5 + [{"trainable/0": np.zeros(1, np.float32)}] + [ones[0]] * 994
 
     def sums_of(deltas: list[Tensors]) -> np.ndarray[Any, Any]:
-        strategy = protected(make_strategy(given), given, from_seed(KEY))
+        strategy = with_privacy(make_strategy(given), given, seeded_noise(KEY))
         state, found = strategy.init({"trainable/0": np.zeros(1, np.float32)}), []
         for start in range(0, len(deltas) - 9, 10):
             before = model_of(state)["trainable/0"]
@@ -271,10 +271,10 @@ def test_what_may_have_broken_it_is_said_beside_epsilon(tmp_path: Path) -> None:
         reason="the training diverged",
     )
     ledger.record_failure(failed)
-    fold = UpdateRecord(
+    record = UpdateRecord(
         update_id="run:2:1", client="1", turn=2, base_version=0, staleness=0, examples=1, worker="w"
     )
-    ledger.make_version(MakeVersion(1, state, "deadline", [fold], 3), {}, 2.0, 3)
+    ledger.make_version(MakeVersion(1, state, "deadline", [record], 3), {}, 2.0, 3)
     # Then both are said, and the adjacency
     found = summarise(ledger)["privacy"]
     assert found["adjacency"] == ADJACENCY

@@ -12,10 +12,14 @@ import pytest
 from pydantic import ValidationError
 
 from fluffle.aggregator.ledger.reader import LedgerReader
-from fluffle.aggregator.mechanisms.noise import from_seed
-from fluffle.aggregator.strategies.arithmetic.clipping import AdaptiveNorm, by_tensor, length_of
+from fluffle.aggregator.mechanisms.noise import seeded_noise
+from fluffle.aggregator.strategies.arithmetic.clipping import (
+    AdaptiveNorm,
+    clip_per_tensor,
+    global_norm,
+)
 from fluffle.aggregator.strategies.base import State, Strategy, model_of
-from fluffle.aggregator.strategies.registry import make_strategy, protected
+from fluffle.aggregator.strategies.registry import make_strategy, with_privacy
 from fluffle.aggregator.verify import verify
 from fluffle.aggregator.verify.replay import replay
 from fluffle.schemas import ClientUpdate, Experiment, RunStamp, Tensors
@@ -36,7 +40,7 @@ def experiment(**privacy: Any) -> Experiment:
 
 
 def strategy_of(given: Experiment) -> Strategy:
-    return protected(make_strategy(given), given, from_seed(KEY))
+    return with_privacy(make_strategy(given), given, seeded_noise(KEY))
 
 
 def accept(strategy: Strategy, state: State, delta: Tensors) -> State:
@@ -54,13 +58,13 @@ def test_each_tensor_is_shortened_by_itself_and_all_are_no_longer_than_the_norm(
         "trainable/1": np.array([0.1]),
         "trainable/2": -np.ones(9),
     }
-    clipped = by_tensor(deltas, 2.0)
+    clipped = clip_per_tensor(deltas, 2.0)
     lengths = {name: np.linalg.norm(a) for name, a in clipped.items()}
     share = 2.0 / np.sqrt(3)
     assert lengths == pytest.approx(
         {"trainable/0": share, "trainable/1": 0.1, "trainable/2": share}
     )
-    assert length_of(clipped) < 2.0
+    assert global_norm(clipped) < 2.0
     # And so in a version, where there is next to no noise
     strategy = strategy_of(experiment(clip_by="tensor", clip_norm=2.0, noise_multiplier=1e-12))
     state = strategy.init({name: np.zeros_like(a) for name, a in deltas.items()})
@@ -105,7 +109,7 @@ def test_the_norm_is_the_papers_and_goes_to_the_median_of_the_lengths() -> None:
         of_sums = (0.5**-2 - 4.0**-2) ** -0.5
         assert noise.std() == pytest.approx(of_sums * norm, rel=0.2)
         # And the next norm is Algorithm 1's
-        bits = (lengths <= norm).sum() + 2.0 * from_seed(KEY)(version, "bits", 0, 1)[0]
+        bits = (lengths <= norm).sum() + 2.0 * seeded_noise(KEY)(version, "bits", 0, 1)[0]
         norm *= np.exp(-0.2 * (bits / 20 - 0.5))
         assert float(state[NORM]) == pytest.approx(norm, rel=1e-9)
         norms.append(norm)

@@ -16,13 +16,13 @@ import pytest
 from fluffle.aggregator import mapped_tensors
 from fluffle.aggregator.disk_space import Disk
 from fluffle.aggregator.ledger.reader import LEDGER
-from fluffle.aggregator.ledger.view import opened
+from fluffle.aggregator.ledger.view import open_ledger
 from fluffle.aggregator.strategies.methods.balanced import strategy as balanced
 from fluffle.aggregator.strategies.methods.balanced.cache_entries import last_deltas
 from fluffle.aggregator.strategies.methods.balanced.strategy import (
     FEW_CLIENTS,
+    has_delta_cache,
     memory_note,
-    remembers,
 )
 from fluffle.aggregator.strategies.registry import make_strategy
 from fluffle.aggregator.verify.files import sums_are_there
@@ -125,7 +125,7 @@ def test_a_run_on_a_small_disk_goes_on_with_paced(tmp_path, low_default, monkeyp
     for site in run.experiment.residents:
         run.train(site)
     assert run.coordinator.version == 1
-    assert not remembers(run.coordinator.buffer.state)
+    assert not has_delta_cache(run.coordinator.buffer.state)
     run.die()
 
 
@@ -136,7 +136,7 @@ def test_sites_that_join_are_remembered_beyond_the_default(tmp_path, low_default
         run.train(site)
     assert sum(bool(one.tensors) for one in last_deltas(run.coordinator.buffer.state).values()) == 6
     run.die()
-    with opened(tmp_path) as ledger:
+    with open_ledger(tmp_path) as ledger:
         assert (replay(ledger).versions, replay(ledger).problem) == (3, None)
 
 
@@ -151,7 +151,7 @@ def test_a_run_keeps_the_limit_with_which_it_began(tmp_path):
     sites_with(tmp_path / "run", 3).die()
     assert stored()["max_cache_mb"] == 1000
     sites_with(tmp_path / "new", 3).die()
-    with opened(tmp_path / "new") as ledger:
+    with open_ledger(tmp_path / "new") as ledger:
         assert ledger.experiment.aggregation.max_cache_mb is None
     with pytest.raises(UserError, match=r"aggregation\.max_cache_mb differs"):
         sites_with(tmp_path / "new", 3, max_cache_mb=1000.0)
@@ -171,7 +171,7 @@ def eventful(folder):
             run.settle()
     run.service.pause()
     run.die()
-    with opened(folder) as ledger:
+    with open_ledger(folder) as ledger:
         assert replay(ledger).problem is None
         assert not [*sums_are_there(ledger, run.experiment)]
         assert {path.name for path in folder.glob("weights/cache_*")} == {*ledger.cache_files()}
@@ -218,7 +218,7 @@ def test_memory_has_a_few_models_however_many_sites_there_are(tmp_path):
         run.start()
 
     def verify():
-        with opened(tmp_path) as ledger:
+        with open_ledger(tmp_path) as ledger:
             assert replay(ledger).problem is None
 
     tracemalloc.start()
@@ -246,8 +246,8 @@ def test_no_file_stays_open_and_no_deleted_file_takes_space(tmp_path, all_on_dis
 
 
 def test_tensors_outlive_their_file(tmp_path, all_on_disk):
-    tensors = mapped_tensors.set_aside({"trainable/0": np.arange(MB)}, tmp_path)
-    mapped_tensors.have_read(tensors.values())
+    tensors = mapped_tensors.spill_to_disk({"trainable/0": np.arange(MB)}, tmp_path)
+    mapped_tensors.release_pages(tensors.values())
     assert not [*tmp_path.iterdir()]
     assert mapped_tensors.is_mapped(tensors["trainable/0"][5:9])
     assert np.array_equal(tensors["trainable/0"], np.arange(MB))

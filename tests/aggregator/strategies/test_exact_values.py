@@ -8,7 +8,7 @@ import ml_dtypes
 import numpy as np
 import pytest
 
-from fluffle.aggregator.coordinator.norms import finite
+from fluffle.aggregator.coordinator.norms import all_finite
 from fluffle.aggregator.strategies.base import model_of, update_spec
 from fluffle.aggregator.strategies.registry import make_strategy
 from fluffle.schemas import ClientUpdate, Experiment, RunStamp, Tensors
@@ -76,7 +76,7 @@ def test_what_nobody_changed_comes_back_bit_equal(name: str) -> None:
     for _ in range(2):
         for client in range(experiment.quorum):
             sent = update(client, 7 + client, strategy.sends, {}, extra)
-            assert finite(sent.tensors)
+            assert all_finite(sent.tensors)
             state = strategy.accept(state, sent, client % 2)
         state = strategy.step(unpack(pack({}, state))[1] or {})  # as out of a checkpoint
 
@@ -131,7 +131,7 @@ def test_fedasync_takes_the_newest() -> None:
 
 def test_bfloat16_that_is_not_finite_is_found() -> None:
     for value in (np.nan, np.inf, -np.inf):
-        assert not finite({"trainable/0": np.array([1.0, value], ml_dtypes.bfloat16)})
+        assert not all_finite({"trainable/0": np.array([1.0, value], ml_dtypes.bfloat16)})
 
 
 def test_three_thousand_small_tensors_are_averaged_and_travel() -> None:

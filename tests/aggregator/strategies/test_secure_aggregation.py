@@ -32,8 +32,16 @@ from fluffle.schemas import (
     UnmaskRequest,
     UserError,
 )
-from fluffle.schemas.secure_masks import Member, Sealed, fixed, info, mask, mask_sum, public_key
-from fluffle.worker.services.turn_answers import outgoing
+from fluffle.schemas.secure_masks import (
+    Member,
+    Sealed,
+    mask,
+    mask_sum,
+    public_key,
+    seal_context,
+    to_fixed_point,
+)
+from fluffle.worker.services.turn_answers import prepare_upload
 
 RUN = RunStamp(run_id="ward-1", run_started=1, epoch=1)
 WEIGHTS: Tensors = {
@@ -79,7 +87,7 @@ def update(client: int, base_version: int = 0, run: RunStamp = RUN, turn: int = 
 def masked(plain: ClientUpdate, chosen: Experiment) -> ClientUpdate:
     """As it leaves."""
     plan = Plan.of(chosen, "delta", helper_key=public_key(PRIVATE))
-    return outgoing(plain, plan, None, np.random.default_rng)[0]
+    return prepare_upload(plain, plan, None, np.random.default_rng)[0]
 
 
 LINEAR: list[dict[str, Any]] = [
@@ -237,7 +245,7 @@ class Ward:
 
     def send(self, turn: Assignment) -> ClientUpdate:
         plain = update(int(turn.client), self.model().version, turn.run, turn.turn)
-        sent = outgoing(plain, self.model().plan, None, np.random.default_rng)[0]
+        sent = prepare_upload(plain, self.model().plan, None, np.random.default_rng)[0]
         self.worker.submit(Envelope.of(sent))
         return plain
 
@@ -387,8 +395,8 @@ def test_a_helper_that_refuses_ends_the_run_with_its_reason(tmp_path: Path) -> N
     for turn in turns[:2]:
         ward.send(turn)
     liar = update(int(turns[2].client), 0, turns[2].run, turns[2].turn)
-    about = info(Sealed("ward-1", WORDS, 2, 8), liar.update_id, liar.client)
-    lie = mask(fixed(liar.tensors, 1024.0, 2.0), ward.helper.public_key, about)
+    about = seal_context(Sealed("ward-1", WORDS, 2, 8), liar.update_id, liar.client)
+    lie = mask(to_fixed_point(liar.tensors, 1024.0, 2.0), ward.helper.public_key, about)
     ward.worker.submit(Envelope.of(liar.model_copy(update={"tensors": lie})))
 
     # When the buffer is to be unmasked

@@ -88,7 +88,9 @@ def tensors_of(seed: int, grid: bool = False) -> Tensors:
     return tensors
 
 
-def fold(strategy: Strategy, initial: Tensors, updates: list[tuple[ClientUpdate, int]]) -> Tensors:
+def aggregate(
+    strategy: Strategy, initial: Tensors, updates: list[tuple[ClientUpdate, int]]
+) -> Tensors:
     state = strategy.init(initial)
     for update, staleness in updates:
         state = strategy.accept(state, update, staleness)
@@ -111,7 +113,9 @@ def test_the_order_of_arrival_moves_no_float32_by_more_than_its_last_bit(
     updates = [(update_of(tensors_of(seed), n, i), tau) for i, (seed, n, tau) in enumerate(told)]
     other = updates[::-1]
     random.shuffle(other)
-    first, second = (fold(STRATEGIES[name], tensors_of(0), order) for order in (updates, other))
+    first, second = (
+        aggregate(STRATEGIES[name], tensors_of(0), order) for order in (updates, other)
+    )
     for key, array in first.items():
         # A sum can cancel: the error is that of the float64 sum, far below float32's last bit.
         np.testing.assert_allclose(array, second[key], rtol=1.2e-7, atol=1e-12)
@@ -125,7 +129,7 @@ def test_where_products_are_exact_the_order_of_arrival_moves_no_byte(
     updates = [(update_of(tensors_of(seed, grid=True), n), tau) for seed, n, tau in told]
     other = updates[::-1]
     random.shuffle(other)
-    first, second = (fold(strategy, tensors_of(0), order) for order in (updates, other))
+    first, second = (aggregate(strategy, tensors_of(0), order) for order in (updates, other))
     for key, array in first.items():
         assert array.tobytes() == second[key].tobytes()
 
@@ -135,7 +139,7 @@ def test_fedbuff_with_one_fresh_or_unweighted_update_is_the_model_plus_eta_times
     seed: int, tau: int, eta: float
 ) -> None:
     model, sent = tensors_of(1), tensors_of(seed)
-    got = fold(FedBuff(Sgd(eta), constant), model, [(update_of(sent), tau)])
+    got = aggregate(FedBuff(Sgd(eta), constant), model, [(update_of(sent), tau)])
     for key in ("trainable/0", "trainable/1"):
         expected = model[key].astype(float) + eta * sent[key].astype(float)
         assert np.array_equal(got[key], expected.astype(np.float32))
@@ -145,7 +149,7 @@ def test_fedbuff_with_one_fresh_or_unweighted_update_is_the_model_plus_eta_times
 def test_fedbuff_divides_by_the_number_of_updates_and_not_by_their_weights() -> None:
     # Given three equally stale updates with the same delta
     model, sent = tensors_of(1), tensors_of(2)
-    got = fold(FedBuff(Sgd(1.0), polynomial(0.5)), model, [(update_of(sent), 3)] * 3)
+    got = aggregate(FedBuff(Sgd(1.0), polynomial(0.5)), model, [(update_of(sent), 3)] * 3)
 
     # Then the step is half as long (1 / sqrt(1 + 3)), as a normalised mean would not make it
     expected = model["trainable/0"] + 0.5 * sent["trainable/0"].astype(float)
@@ -167,7 +171,7 @@ def test_fedasync_never_wears_its_mixing_weight_down() -> None:
 
 def test_fedasync_mixes_one_after_the_other_what_arrives_before_a_step() -> None:
     strategy, model, (a, b) = FedAsync(0.5, constant), tensors_of(1), (tensors_of(2), tensors_of(3))
-    got = fold(strategy, model, [(update_of(a), 0), (update_of(b), 0)])
+    got = aggregate(strategy, model, [(update_of(a), 0), (update_of(b), 0)])
     expected = 0.25 * model["trainable/0"] + 0.25 * a["trainable/0"] + 0.5 * b["trainable/0"]
     np.testing.assert_allclose(got["trainable/0"], expected, rtol=1e-5, atol=1e-6)
 
@@ -215,7 +219,7 @@ def test_first_weights_may_have_their_columns_first_in_memory(name: str) -> None
     model = tensors_of(1)
     turned = {key: np.asfortranarray(array) for key, array in model.items()}
     # Then the next version is the same
-    expected, got = (fold(STRATEGIES[name], first, updates) for first in (model, turned))
+    expected, got = (aggregate(STRATEGIES[name], first, updates) for first in (model, turned))
     for key, array in expected.items():
         np.testing.assert_array_equal(got[key], array)
 
@@ -271,7 +275,7 @@ def test_a_variance_stays_positive_and_within_what_was_sent(
     updates = [
         (update_of({"non_trainable/0": values}, examples), tau) for values, examples, tau in sent
     ]
-    got = fold(STRATEGIES[name], {"non_trainable/0": first}, updates)
+    got = aggregate(STRATEGIES[name], {"non_trainable/0": first}, updates)
     stacked = np.stack([first, *(values for values, _, _ in sent)])
     assert (got["non_trainable/0"] > 0).all()
     assert (got["non_trainable/0"] >= stacked.min(axis=0) * (1 - 1e-6)).all()
@@ -288,7 +292,7 @@ def test_integer_values_are_taken_whole_and_keep_their_dtype(name: str) -> None:
         "non_trainable/0": np.array(13, np.int64),
         "non_trainable/1": np.array([False]),
     }
-    got = fold(STRATEGIES[name], model, [(update_of(sent), 0)])
+    got = aggregate(STRATEGIES[name], model, [(update_of(sent), 0)])
     assert got["non_trainable/0"].item() == 13
     assert got["non_trainable/1"].tolist() == [False]
     assert [a.dtype.name for a in got.values()] == ["int64", "bool"]
@@ -296,7 +300,7 @@ def test_integer_values_are_taken_whole_and_keep_their_dtype(name: str) -> None:
 
 def test_fedavg_over_clients_without_examples_keeps_the_model() -> None:
     model = tensors_of(1)
-    got = fold(FedAvg("examples"), model, [(update_of(tensors_of(2), examples=0), 0)])
+    got = aggregate(FedAvg("examples"), model, [(update_of(tensors_of(2), examples=0), 0)])
     assert all(got[key].tobytes() == array.tobytes() for key, array in model.items())
 
 
@@ -448,8 +452,8 @@ def test_ringmaster_bounds_the_staleness_below_its_threshold() -> None:
 @given(st.integers(0, 2**32), st.floats(0.01, 2))
 def test_a_server_optimizer_that_forgets_at_once_is_a_plain_step(seed: int, eta: float) -> None:
     model, sent = tensors_of(1), tensors_of(seed)
-    plain = fold(FedBuff(Sgd(eta), constant), model, [(update_of(sent), 0)])
-    forgetful = fold(FedBuff(Momentum(eta, 0.0), constant), model, [(update_of(sent), 0)])
+    plain = aggregate(FedBuff(Sgd(eta), constant), model, [(update_of(sent), 0)])
+    forgetful = aggregate(FedBuff(Momentum(eta, 0.0), constant), model, [(update_of(sent), 0)])
     assert all(plain[key].tobytes() == array.tobytes() for key, array in forgetful.items())
 
 
@@ -479,7 +483,7 @@ def test_fedavg_means_the_same_whatever_else_is_asked_for(mode: str, extra: dict
     ]
     brought = {"weights": local, "delta": deltas}
     made = [
-        fold(strategy, present, [(update_of(t), staleness) for t in brought[strategy.sends]])
+        aggregate(strategy, present, [(update_of(t), staleness) for t in brought[strategy.sends]])
         for strategy in (plain, other)
     ]
     # Then both make the same of it: what was learned since stays
@@ -500,13 +504,13 @@ def test_the_mean_of_fedopt_is_fedavgs_and_weights_scale() -> None:
     ]
 
     # When FedAvg averages the weights, and FedOpt with a plain step of 1 the deltas
-    averaged = fold(
+    averaged = aggregate(
         FedAvg("examples"),
         model,
         [(update_of(t, n), 0) for t, n in zip(local, (1, 5, 9), strict=True)],
     )
     stepped, scaled = (
-        fold(
+        aggregate(
             FedOpt(Sgd(1.0), "examples"),
             model,
             [(update_of(d, m * n), 0) for d, n in zip(deltas, (1, 5, 9), strict=True)],

@@ -107,7 +107,7 @@ class TwoSides:
         self.chaos.add(AGGREGATOR, *self._lead, url=self._here)
 
     def _aggregator_apart(self) -> None:
-        """No member of the conductor's: it may leave."""
+        """No member of the injector's: it may leave."""
         where = ("--broker", f"{self._there}?heartbeat={HEARTBEAT_S}")
         self._started.append(Started([*self._lead, *where], self._apart_log, self._apart))
 

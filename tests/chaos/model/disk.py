@@ -15,9 +15,9 @@ from unittest.mock import patch
 import fluffle.aggregator.ledger.writer
 import fluffle.aggregator.message_intake
 import fluffle.aggregator.service
-from fluffle.aggregator.ledger.disk import cannot_write, make_folder
-from fluffle.aggregator.ledger.update_archive import Archive, Place
-from fluffle.aggregator.ledger.weights_store import Store
+from fluffle.aggregator.ledger.disk import make_folder, write_error
+from fluffle.aggregator.ledger.update_archive import Archive, ArchiveLocation
+from fluffle.aggregator.ledger.weights_store import WeightsStore
 from fluffle.aggregator.ledger.writer import Ledger
 from fluffle.schemas import Tensors
 from fluffle.worker.services.client_state_store import ClientStates
@@ -30,11 +30,11 @@ if TYPE_CHECKING:
 def faulty_disk(world: World) -> Iterator[None]:
     """Services that are made in here use these."""
 
-    class FaultyStore(Store):
+    class FaultyStore(WeightsStore):
         def write(self, *arguments: Any, **named: Any) -> str:
             world.point("store.write")
             if world.disk_is_full():
-                raise cannot_write(self.folder, OSError(errno.ENOSPC, "No space left on device"))
+                raise write_error(self.folder, OSError(errno.ENOSPC, "No space left on device"))
             half = self.folder / "half.tmp"
             make_folder(self.folder)
             half.write_bytes(b"half")
@@ -52,11 +52,11 @@ def faulty_disk(world: World) -> Iterator[None]:
         def add(self, *arguments: Any, **named: Any) -> None:
             world.point("archive.add")
             if world.disk_is_full():
-                raise cannot_write(self._folder, OSError(errno.ENOSPC, "No space left on device"))
+                raise write_error(self._folder, OSError(errno.ENOSPC, "No space left on device"))
             super().add(*arguments, **named)
             world.point("archive.added")
 
-        def sync(self) -> dict[str, Place]:
+        def sync(self) -> dict[str, ArchiveLocation]:
             world.point("archive.sync")
             return super().sync()
 
@@ -75,7 +75,7 @@ def faulty_disk(world: World) -> Iterator[None]:
 
     with (
         patch.object(fluffle.aggregator.service, "Ledger", FaultyLedger),
-        patch.object(fluffle.aggregator.ledger.writer, "Store", FaultyStore),
+        patch.object(fluffle.aggregator.ledger.writer, "WeightsStore", FaultyStore),
         patch.object(fluffle.aggregator.ledger.writer, "Archive", FaultyArchive),
         patch.object(fluffle.aggregator.message_intake, "MAX_PREFETCH", world.setting.max_prefetch),
     ):

@@ -12,12 +12,12 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from fluffle.aggregator.coordinator.admission import restored
+from fluffle.aggregator.coordinator.admission import restore_update
 from fluffle.aggregator.coordinator.client_selector import client_order
 from fluffle.aggregator.ledger.writer import Ledger
 from fluffle.aggregator.strategies.base import (
     State,
-    asks_of,
+    default_algorithm,
     model_of,
     update_spec,
     with_evaluations,
@@ -37,7 +37,7 @@ from fluffle.schemas import (
 )
 from fluffle.schemas.messages import state_name
 from fluffle.schemas.tensors import model_groups
-from fluffle.schemas.weights.client_states import STATE_TENSOR, unpacked_state
+from fluffle.schemas.weights.client_states import STATE_TENSOR, unpack_state
 from fluffle.worker.services.client_state_store import ClientStates
 from fluffle.worker.services.turn import verdict
 from tests.chaos.independent_checker import doubts
@@ -69,7 +69,7 @@ class Watch:
         self.heads: dict[str, str] = {}
         self._world = world
         self._strategy = make_strategy(world.setting.experiment)
-        asks = asks_of(self._strategy)
+        asks = default_algorithm(self._strategy)
         plan = Plan.of(world.setting.experiment, self._strategy.sends, asks)
         self._keeps_state = plan.keeps_state
         self._sent: dict[tuple[str, int, float], ClientUpdate] = {}
@@ -186,7 +186,7 @@ class Watch:
                 for (sha,) in ledger.query("SELECT weights_sha256 FROM versions ORDER BY version")
             ]
             cohort = self._world.setting.experiment.participation.mode == "cohort"
-            # The sceptic assumes that two trainings of a cohort's turn give the same update.
+            # The checker assumes that two trainings of a cohort's turn give the same update.
             alike = cohort and self._world.bad_client is None
             for text in [*verify(ledger), *doubts(self._world.folder, cohort=alike)]:
                 self.violated(text)
@@ -341,7 +341,7 @@ class Watch:
                     state = strategy.init({k: a.copy() for k, a in update.tensors.items()})
                 else:
                     expected = update_spec(strategy, model_of(state))
-                    whole, reason = restored(update, experiment.update or (), expected)
+                    whole, reason = restore_update(update, experiment.update or (), expected)
                     if reason is not None:
                         yield f"version {version} counts what cannot be restored: {reason}"
                         return
@@ -363,7 +363,7 @@ class Watch:
         held = {client: states.load("run", client, name) for client, name in self.heads.items()}
         for client, name in self.heads.items():
             if (sent := ledger.read_state((client, name))) is not None:
-                held[client] = unpacked_state(sent)
+                held[client] = unpack_state(sent)
         for client, kept in held.items():
             if kept is None:
                 yield f"what client {client} goes on from ({self.heads[client]}) is gone"

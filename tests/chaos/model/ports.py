@@ -68,7 +68,7 @@ class FaultyAggregatorPort:
 
     # Status messages go by the real clock: nothing that they ask for may move a schedule.
 
-    def show(self, glimpse: bytes) -> None:
+    def show(self, snapshot: bytes) -> None:
         pass
 
     def depths(self) -> Mapping[str, tuple[int, int | None]]:

@@ -58,13 +58,13 @@ def dedupes_outside_the_transaction(patch: pytest.MonkeyPatch) -> None:
 def acks_turns_before_the_confirm(patch: pytest.MonkeyPatch) -> None:
     """A worker lets go of a turn, and then sends its answer."""
 
-    take = Slot._take
+    take = Slot._handle_delivery
 
     def planted(self: Slot, delivery: Any) -> None:
         self._port.ack(delivery)
         take(self, delivery)
 
-    patch.setattr(Slot, "_take", planted)
+    patch.setattr(Slot, "_handle_delivery", planted)
 
 
 def acks_what_the_open_buffer_holds(patch: pytest.MonkeyPatch) -> None:

@@ -32,7 +32,7 @@ from fluffle.schemas import Plan, UserError
 from fluffle.schemas.tables.task_and_partition import PartitionTable
 from fluffle.schemas.weights.client_states import STATES
 from fluffle.site.gate.gate import Gate
-from fluffle.site.service.service import ResidentService
+from fluffle.site.service.service import SiteService
 from fluffle.worker.services.evaluator import EvaluatorService
 from fluffle.worker.services.shutdown import Shutdown
 from fluffle.worker.services.slot import Slot, SlotContext
@@ -308,7 +308,7 @@ class World:
         process.restart = lambda: self._start_site(name)
         port = FaultyWorkerPort(self, name, 0)
         process.port = port
-        service = ResidentService(
+        service = SiteService(
             Gate(port),
             name,
             stay=self.setting.sites_stay,
@@ -319,7 +319,7 @@ class World:
         )
         self._start(process, [lambda: self._reside(service, process)])
 
-    def _reside(self, service: ResidentService, process: Process) -> None:
+    def _reside(self, service: SiteService, process: Process) -> None:
         """As ``fluffle worker --client-id`` does."""
         try:
             service.run()

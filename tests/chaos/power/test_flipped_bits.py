@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from fluffle.aggregator.ledger.checksum import SEAL
-from fluffle.aggregator.ledger.corruption_checks import blamed
+from fluffle.aggregator.ledger.corruption_checks import diagnose_damage
 from fluffle.aggregator.ledger.reader import LEDGER, DamagedLedger, LedgerReader
 from fluffle.aggregator.ledger.writer import Ledger
 from fluffle.aggregator.verify import verify
@@ -70,7 +70,7 @@ def bits(folder: Path, file: Path) -> list[int]:
 
 def gone_on(folder: Path) -> list[str]:
     """What the ledger holds when a run has gone on from it."""
-    with blamed(folder), closing(Ledger(folder)) as ledger:
+    with diagnose_damage(folder), closing(Ledger(folder)) as ledger:
         ledger.load()
     with closing(sqlite3.connect(folder / LEDGER)) as db:
         return list(db.iterdump())
@@ -79,7 +79,7 @@ def gone_on(folder: Path) -> list[str]:
 def verified(folder: Path) -> list[str]:
     """What verify has to say."""
     try:
-        with blamed(folder), closing(LedgerReader(folder)) as ledger:
+        with diagnose_damage(folder), closing(LedgerReader(folder)) as ledger:
             if found := verify(ledger):
                 return found
             replayed = replay(ledger)

@@ -1,4 +1,4 @@
-"""A conductor of real processes: starts a federation, lets faults loose on it, and ends its run.
+"""Starts a federation of real processes, injects faults, and ends its run.
 
 Members are the command line as a person starts it. Each connects through proxies of its own, so
 that its network can fail alone; of a cluster each tries another node first. What happens is drawn
@@ -63,7 +63,7 @@ class Member:
         return "".join(log.read_text(errors="replace") for log in self.logs)
 
 
-class Conductor:
+class FaultInjector:
     """Everybody of one run, and what was done to them."""
 
     def __init__(

@@ -13,7 +13,7 @@ from unittest.mock import patch
 
 from tests.broker.cluster.nodes import Cluster
 from tests.chaos import independent_checker
-from tests.chaos.processes.fault_injector import PATIENCE_S, Conductor
+from tests.chaos.processes.fault_injector import PATIENCE_S, FaultInjector
 from tests.chaos.processes.faults import AGGREGATOR, BROKER, NODES, WORKERS
 from tests.chaos.processes.reconciliation import Balance, balance_of
 from tests.forked import PARENT
@@ -90,60 +90,60 @@ SMALL = {"max_message_size": "100000"}
 @contextmanager
 def federation(
     seed: int, experiment: str, settings: Mapping[str, str] | None = None
-) -> Iterator[Conductor]:
+) -> Iterator[FaultInjector]:
     """An aggregator and two workers at work. If all is well at the end the folder goes."""
     folder = Path(tempfile.mkdtemp(prefix="fluffle-chaos-"))
     node = Node(folder / "node", settings=settings)
     node.start()
-    with _at_work(Conductor(seed, folder, {BROKER: node}), experiment) as conductor:
-        yield conductor
+    with _at_work(FaultInjector(seed, folder, {BROKER: node}), experiment) as injector:
+        yield injector
 
 
 @contextmanager
-def numpy_federation(seed: int, experiment: str, server: Node) -> Iterator[Conductor]:
+def numpy_federation(seed: int, experiment: str, server: Node) -> Iterator[FaultInjector]:
     """The same for faults of the aggregator: a task in NumPy, and an empty server that stays."""
     folder = Path(tempfile.mkdtemp(prefix="fluffle-chaos-"))
     (folder / "clouds.py").write_text(TASK)
     experiment = experiment.replace("digits-lr", "clouds.py:Clouds")
-    conductor = Conductor(seed, folder, {BROKER: server}, owns_nodes=False)
-    with patch.dict(os.environ, FLUFFLE_TASK=str(folder)), _at_work(conductor, experiment):
-        yield conductor
+    injector = FaultInjector(seed, folder, {BROKER: server}, owns_nodes=False)
+    with patch.dict(os.environ, FLUFFLE_TASK=str(folder)), _at_work(injector, experiment):
+        yield injector
 
 
 @contextmanager
-def cluster_federation(seed: int, experiment: str, cluster: Cluster) -> Iterator[Conductor]:
+def cluster_federation(seed: int, experiment: str, cluster: Cluster) -> Iterator[FaultInjector]:
     """The same on three nodes that run, and that are its own."""
-    with _at_work(conducting(seed, cluster), experiment) as conductor:
-        yield conductor
+    with _at_work(conducting(seed, cluster), experiment) as injector:
+        yield injector
 
 
-def conducting(seed: int, cluster: Cluster) -> Conductor:
-    """A conductor of three nodes, without members."""
+def conducting(seed: int, cluster: Cluster) -> FaultInjector:
+    """A fault injector for three nodes, without members."""
     folder = Path(tempfile.mkdtemp(prefix="fluffle-chaos-"))
-    return Conductor(seed, folder, dict(zip(NODES, cluster.nodes, strict=True)), cluster.whole)
+    return FaultInjector(seed, folder, dict(zip(NODES, cluster.nodes, strict=True)), cluster.whole)
 
 
 @contextmanager
-def _at_work(conductor: Conductor, experiment: str) -> Iterator[Conductor]:
-    folder = conductor.folder
+def _at_work(injector: FaultInjector, experiment: str) -> Iterator[FaultInjector]:
+    folder = injector.folder
     file = folder / "experiment.toml"
     file.write_text(experiment)
     try:
-        conductor.add(AGGREGATOR, "aggregator", file, "--out", conductor.out)
+        injector.add(AGGREGATOR, "aggregator", file, "--out", injector.out)
         for name in WORKERS:
             journal = folder / f"{name}.jsonl"
             disk = folder / f"disk-of-{name}"
-            conductor.add(
+            injector.add(
                 *(name, "worker", "--name", name, "--slots", 2, "--simulate-devices"),
                 *("--journal", journal, "--state", disk, "--parent", PARENT),
             )
-            conductor.members[name].disk = disk
-        yield conductor
+            injector.members[name].disk = disk
+        yield injector
     except BaseException:
-        conductor.note("it failed: the folder is kept")
+        injector.note("it failed: the folder is kept")
         raise
     finally:
-        conductor.close()
+        injector.close()
     shutil.rmtree(folder)
 
 
@@ -155,7 +155,7 @@ def versions_of(out: Path) -> list[tuple[int, str]]:
         ).fetchall()
 
 
-def undisturbed(start: Start, chaos: Conductor, last: int) -> list[tuple[int, str]]:
+def undisturbed(start: Start, chaos: FaultInjector, last: int) -> list[tuple[int, str]]:
     """What the versions of this run are where nothing happens."""
     quiet = chaos.folder / "quiet"
     alone = start(
@@ -166,7 +166,7 @@ def undisturbed(start: Start, chaos: Conductor, last: int) -> list[tuple[int, st
     return versions_of(quiet)
 
 
-def check(start: Start, chaos: Conductor, last: int, *, cohort: bool) -> Balance:
+def check(start: Start, chaos: FaultInjector, last: int, *, cohort: bool) -> Balance:
     """The ledger holds, versions are contiguous, and every confirmed update is accounted for.
 
     Where the order is certain every version has the bytes of a run that was left alone.

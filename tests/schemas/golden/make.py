@@ -28,7 +28,7 @@ from fluffle.schemas import (
 )
 from fluffle.schemas.messages import ClientState, StateRequest
 from fluffle.schemas.secure_masks import Member
-from fluffle.schemas.weights.client_states import packed_state
+from fluffle.schemas.weights.client_states import pack_state
 
 HERE = Path(__file__).parent
 RUN = RunStamp(run_id="run-1", run_started=1_700_000_000_000, epoch=3)
@@ -118,7 +118,7 @@ MESSAGES: dict[str, Message] = {
     ),
     "state-request": StateRequest(run=RUN, worker="worker-1", client="7", name="0123456789abcdef"),
     "client-state": ClientState(
-        run=RUN, name="0123456789abcdef", tensors=packed_state({"own/count": np.arange(3.0)})
+        run=RUN, name="0123456789abcdef", tensors=pack_state({"own/count": np.arange(3.0)})
     ),
 }
 

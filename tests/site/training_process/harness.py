@@ -21,11 +21,11 @@ from fluffle.schemas.wire.task_headers import RunTask
 from fluffle.site.audit_log import AuditLog
 from fluffle.site.gate.gate import Gate
 from fluffle.site.policy.reloading import PolicyFile
-from fluffle.site.service.service import ResidentService
+from fluffle.site.service.service import SiteService
 from fluffle.site.setup.folder import SiteFolder
-from fluffle.site.studies.store import Studies
+from fluffle.site.studies.store import StudyStore
 from fluffle.site.training_process.launch_settings import launches_of
-from fluffle.site.training_process.protocol import Source
+from fluffle.site.training_process.protocol import TaskSource
 from fluffle.site.training_process.sandbox import why_unavailable
 from tests.left_out import Lack
 from tests.site.test_commands import says
@@ -102,7 +102,7 @@ class Lab:
         plan = Plan.of(Experiment.model_validate(tables), "delta")
         about = {"name": "ward", "purpose": "To learn.", "task": plan.task.name}
         study = Study(**about, files={"ward.py": code}, settings=site_settings(plan))
-        Studies(self.folder).keep(study)
+        StudyStore(self.folder).keep(study)
         self.study = study.sha256
         self.plan = plan.in_run(RunTask("run", study.name, code_sha256(study.code)))
         return says("site", "approve", self.folder, self.study, "--data", self.data)
@@ -121,13 +121,13 @@ class Lab:
         log = self._stack.enter_context(closing(AuditLog(self.folder / "audit.jsonl")))
         policy = PolicyFile(self.folder / "policy.toml")
         self.gate = Gate(broker.worker("lab", 0), policy, log, letterbox=Outbox())
-        self.service = ResidentService(
+        self.service = SiteService(
             self.gate,
             "lab",
             stay=stay,
-            studies=Studies(self.folder),
+            studies=StudyStore(self.folder),
             models_folder=self.folder / "models",
-            own=Source(),
+            own=TaskSource(),
             launches=launches_of(SiteFolder.read(self.folder)),
         )
         self.running = self._stack.enter_context(ThreadPoolExecutor()).submit(self.service.run)

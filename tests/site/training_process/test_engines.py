@@ -102,7 +102,7 @@ def stored_after_equal_training(lab, code, **tables):
     write_rows(lab)
     lab.approve(code, SANDBOX, **tables)
     Path("ward.py").write_text(code)
-    registry.use("ward.py:Ward", lab.data)
+    registry.set_local_task("ward.py:Ward", lab.data)
     try:
         trainer = make_tried_trainer(lab.plan)
         base = lab.weights = trainer.initial()
@@ -110,8 +110,8 @@ def stored_after_equal_training(lab, code, **tables):
         seed = seed_for(_SECRET, GlobalModel(run=run, version=0, plan=lab.plan, tensors=base))
         expected = trainer.train(base, Job("lab", 1, own_seed=seed)).tensors
     finally:
-        registry.forget()
-        registry.use()
+        registry.unload_tasks()
+        registry.set_local_task()
     lab.start()
     update = lab.answer(0)
     for name, array in expected.items():

@@ -18,7 +18,7 @@ from fluffle.site.training_process import protocol
 from fluffle.site.training_process.framing import MAX_FIELDS_BYTES, frame_of, read_frame
 
 KINDS = [request.reply_type() for request in protocol.REQUESTS]
-KINDS += [protocol.Failure, protocol.Position, protocol.LogLine]
+KINDS += [protocol.Failure, protocol.ProgressSnapshot, protocol.LogLine]
 TENSORS = {f"trainable/{name}": np.eye(2, 3).astype(dtype).T for name, dtype in DTYPES.items()}
 STATE = {"own/count": np.array(3), "own/none": np.zeros((0, 2))}
 TRAINED = protocol.Trained(

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from fluffle.schemas.wire.transfer_progress import QUEUED, Progress
+from fluffle.schemas.wire.transfer_progress import QUEUED, TransferProgress
 from tests.integration.processes import wait_until
 from tests.site.test_studies import refusal
 from tests.site.training_process.harness import SANDBOX, task_with
@@ -20,7 +20,7 @@ JOB = "fluffle-test"
 
 
 def wait_until_queued(lab):
-    while Progress.of(lab.receive().envelope.headers) != QUEUED:
+    while TransferProgress.of(lab.receive().envelope.headers) != QUEUED:
         pass
     assert lab.service.activity == str(QUEUED)
 

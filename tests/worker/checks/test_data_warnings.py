@@ -16,7 +16,7 @@ from keras import layers
 
 from fluffle import Examples, Task, UserError
 from fluffle.schemas.tables.task_and_partition import PartitionTable, TaskTable
-from fluffle.worker.checks.data_warnings import doubt
+from fluffle.worker.checks.data_warnings import warn_about_data
 from fluffle.worker.data.reader_log import JOURNAL
 from fluffle.worker.engines.tensorflow.dry_run import try_out
 from fluffle.worker.tasks.keras.losses import compile_model
@@ -231,7 +231,7 @@ def test_large_examples_are_not_copied(said: list[str]) -> None:
     task = task_of(many, np.arange(2000) % 2, many, layers.GlobalAveragePooling2D(), last(2))
     model = task.model()
     tracemalloc.start()
-    doubt(task, model)
+    warn_about_data(task, model)
     most = tracemalloc.get_traced_memory()[1]
     tracemalloc.stop()
     assert most < many.nbytes / 4

@@ -17,13 +17,13 @@ import tensorflow as tf
 from keras import layers
 
 from fluffle import Examples, StreamedTask, Task
-from fluffle.plugins.user_code import give, load_module
+from fluffle.plugins.user_code import load_module, register_local_class
 from fluffle.schemas import Experiment, Plan, UserError
 from fluffle.schemas.tables.task_and_partition import PartitionTable, TaskTable
 from fluffle.worker.data.partitions import partition
 from fluffle.worker.engines.tensorflow.dry_run import try_once, try_out
 from fluffle.worker.engines.tensorflow.streaming_trainer import StreamingTrainer
-from fluffle.worker.engines.tensorflow.trainer import Trainer
+from fluffle.worker.engines.tensorflow.trainer import TensorFlowTrainer
 from fluffle.worker.tasks.keras.losses import compile_model
 from fluffle.worker.tasks.registry import TASKS, load_task
 from fluffle.worker.training.interface import Job
@@ -60,14 +60,14 @@ def made(task: type[Task]) -> Task:
     return task.of(TaskTable(name="x", clients=2), PartitionTable(), 42)
 
 
-def trainer(task: type[Task], **training: Any) -> Trainer:
+def trainer(task: type[Task], **training: Any) -> TensorFlowTrainer:
     tables = {
-        "task": {"name": give(task), "clients": 2},
+        "task": {"name": register_local_class(task), "clients": 2},
         "training": {"batch_size": 8, "learning_rate": 0.01} | training,
         "experiment": {"seed": next(SEEDS)},  # tasks are kept by their tables
     }
     plan = Plan.of(Experiment.model_validate(tables), "delta")
-    kind = StreamingTrainer if issubclass(task, StreamedTask) else Trainer
+    kind = StreamingTrainer if issubclass(task, StreamedTask) else TensorFlowTrainer
     return kind(plan)
 
 

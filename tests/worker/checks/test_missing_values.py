@@ -13,7 +13,7 @@ from keras import layers
 
 from fluffle import Examples, UserError
 from fluffle.worker.engines.tensorflow.dry_run import try_out
-from fluffle.worker.tasks.keras.sample_weights import along
+from fluffle.worker.tasks.keras.sample_weights import broadcast_weights
 from tests.worker.checks.test_dry_run import changed, made
 
 pytestmark = [pytest.mark.tensorflow, pytest.mark.slow]
@@ -114,7 +114,7 @@ def test_weights_of_examples_count_for_each_step_that_a_mask_leaves():
     try_out(made(task), parts=("dataset",))
     model.compile("sgd", "sparse_categorical_crossentropy")
     predicted, of_steps = model(x), np.repeat(weights[:, None], 7, axis=1)
-    found = model.compute_loss(x, x % 3, predicted, along(weights, predicted))
+    found = model.compute_loss(x, x % 3, predicted, broadcast_weights(weights, predicted))
     assert float(found) == pytest.approx(float(model.compute_loss(x, x % 3, predicted, of_steps)))
 
 

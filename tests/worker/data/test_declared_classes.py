@@ -14,7 +14,7 @@ from fluffle import ClientData, read_csv
 from fluffle.schemas import Experiment, Plan, UserError
 from fluffle.schemas.tables.task_and_partition import PartitionTable
 from fluffle.worker.data.nested_arrays import Examples
-from fluffle.worker.tasks.registry import open_data, use, users_code
+from fluffle.worker.tasks.registry import open_data, set_local_task, users_code
 from fluffle.worker.tasks.task import Task, examples_of
 
 
@@ -100,11 +100,11 @@ class Site(Task):
             ),
             "delta",
         )
-        use(f"{file}:Site", None)
+        set_local_task(f"{file}:Site", None)
         try:
             open_data(plan)
         finally:
-            use(None, None)
+            set_local_task(None, None)
         found.append(caplog.messages[-1])
     assert found[0].startswith("the labels in this site's data are 0, 1. Write classes = [...]")
     assert found[1] == "this site's data have no example of the classes c"

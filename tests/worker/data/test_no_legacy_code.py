@@ -7,7 +7,7 @@ import pytest
 import fluffle as fl
 from fluffle.schemas.metadata.provenance import DataDescription
 from fluffle.schemas.tables.task_and_partition import PartitionTable
-from fluffle.worker.checks.held_out import doubts_about_parts
+from fluffle.worker.checks.held_out import held_out_warnings
 from fluffle.worker.data import earlier
 from fluffle.worker.tasks.data_description import describe
 from fluffle.worker.tasks.per_client_metrics import client_names
@@ -48,7 +48,7 @@ def test_only_a_result_that_is_taken_apart_needs_it(way, tmp_path):
             2, PartitionTable(kind="natural"), 0
         )
         examples_of(task, "test")
-        list(doubts_about_parts(task))
+        list(held_out_warnings(task))
         assert describe(task, DataDescription()).of_model.classes == ("u", "v", "w")
         assert client_names(task) == ["a", "b"]
     files = {getattr(call.code, "co_filename", "") for call in profile.getstats()}

@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 from fluffle.schemas import UserError
 from fluffle.schemas.tables.task_and_partition import PartitionTable
 from fluffle.worker.data.nested_arrays import Examples
-from fluffle.worker.data.partitions import noisy, partition
+from fluffle.worker.data.partitions import add_feature_noise, partition
 from fluffle.worker.tasks.task import Task, examples_of
 
 #: All but natural, which is not ours to choose.
@@ -373,4 +373,4 @@ def test_each_client_has_more_noise_than_the_one_before_and_the_test_examples_no
 def test_noise_is_refused_where_inputs_are_no_measurements() -> None:
     words = np.zeros((4, 2), np.int32)
     with pytest.raises(UserError, match="floating-point numbers or bytes"):
-        noisy(words, [np.arange(4, dtype=np.int32)], 0.1, 0)
+        add_feature_noise(words, [np.arange(4, dtype=np.int32)], 0.1, 0)

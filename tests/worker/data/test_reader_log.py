@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 
 from fluffle import ClientData, Examples, Task
-from fluffle.base.logs import installed
+from fluffle.base.logs import command_logging
 from fluffle.schemas.tables.task_and_partition import PartitionTable
 from fluffle.sweeps.run_execution import only_warnings
 from fluffle.worker.data.reader_log import JOURNAL
@@ -63,7 +63,7 @@ def run_of(make: Any) -> list[str]:
 @contextmanager
 def listening() -> Iterator[list[str]]:
     said: list[str] = []
-    with installed("info", "text") as lines:
+    with command_logging("info", "text") as lines:
         lines.setFormatter(logging.Formatter())
         lines.write = said.append
         yield said

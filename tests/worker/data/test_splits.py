@@ -14,7 +14,7 @@ from PIL import Image
 
 import fluffle as fl
 from fluffle.schemas.tables.task_and_partition import PartitionTable, TaskTable
-from fluffle.worker.checks.held_out import check_auc_can_decide, doubts_about_parts
+from fluffle.worker.checks.held_out import check_auc_can_decide, held_out_warnings
 from fluffle.worker.data.reader_log import JOURNAL
 from fluffle.worker.data.timestamps import as_times
 from fluffle.worker.tasks.task import examples_of, positive_of
@@ -146,7 +146,7 @@ def test_a_rare_class_is_among_the_validation_examples_or_a_line_says_how() -> N
         task = task_of(pair, pair, seed)
         if not pair[1][task._held_out].any():
             lacking += 1
-            assert "lack the class 1. Set task.stratify" in next(doubts_about_parts(task))
+            assert "lack the class 1. Set task.stratify" in next(held_out_warnings(task))
             with pytest.raises(fl.UserError, match="same class"):
                 check_auc_can_decide(task)
     assert lacking
@@ -166,7 +166,7 @@ def test_a_description_reaches_other_processes_and_copied_arrays_get_a_warning()
     test = fl.read_frame(pd.DataFrame({"b": 2, "a": 1, "y": [*"qr"]}), target="y")
     x, y = examples_of(task_of(*pickle.loads(pickle.dumps((train, test.examples)))), "test")
     assert (x[0].tolist(), y.tolist()) == ([1, 2], [1, 2])
-    doubt = next(doubts_about_parts(task_of(*[(d.x / 2, d.y.copy()) for d in (train, test)])))
+    doubt = next(held_out_warnings(task_of(*[(d.x / 2, d.y.copy()) for d in (train, test)])))
     assert "in the order b, a" in doubt
     assert "numbers its classes as q, r" in doubt
 
@@ -181,6 +181,6 @@ def test_other_units_codes_and_shared_patients_are_named_wherever_tables_meet() 
     assert [one[:16] for one in both.doubts] == ["day differs at 9", "sex differs at 9"]
     train = fl.read_frame(table, **how)
     test = fl.read_frame(other, target="ill", like=train, group="patient")
-    said = " ".join(doubts_about_parts(task_of(train, test)))
+    said = " ".join(held_out_warnings(task_of(train, test)))
     assert f"shares {table.patient.nunique()} groups" in said
     assert "24 times larger" in said

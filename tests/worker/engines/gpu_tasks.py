@@ -7,7 +7,7 @@ from typing import Any
 
 import numpy as np
 
-from fluffle.plugins.user_code import give
+from fluffle.plugins.user_code import register_local_class
 from fluffle.schemas import Experiment, Plan
 from fluffle.worker.data.nested_arrays import Examples
 from fluffle.worker.tasks.task import StreamedTask, Task
@@ -86,7 +86,7 @@ def plan_of(
     if "steps" not in training:
         training.setdefault("epochs", 2)
     experiment = {
-        "task": {"name": give(kind), "clients": clients, "validation": 0.0},
+        "task": {"name": register_local_class(kind), "clients": clients, "validation": 0.0},
         **tables,
         "training": training,
     }

@@ -12,11 +12,11 @@ from typing import Any
 from fluffle.config.python_arguments import resolve
 from fluffle.schemas import Plan
 from fluffle.schemas.hang_timeout import FIRST_WARNING_S
-from fluffle.schemas.wire.stall_header import Stillness
+from fluffle.schemas.wire.stall_header import StallReport
 from fluffle.worker.engines.registry import make_trainer
-from fluffle.worker.services.hang_watchdog import Patience, Watch
+from fluffle.worker.services.hang_watchdog import HangWatchdog, WarningTimeout
 from fluffle.worker.training.interface import Job
-from fluffle.worker.training.progress import Stretch, beating, begin
+from fluffle.worker.training.progress import WorkPhase, begin_phase, track_progress
 
 #: While the file ``hang`` exists, the third batch from then on does not arrive.
 TASK = """
@@ -89,15 +89,17 @@ def plan_of(kind: str, folder: Path) -> Plan:
 
 
 @contextmanager
-def hanging(folder: Path, work: Any) -> Iterator[tuple[Watch, list[float]]]:
+def hanging(folder: Path, work: Any) -> Iterator[tuple[HangWatchdog, list[float]]]:
     """Yields the watch of this work and its clock, once the work hangs after its second step."""
     now = [0.0]
     watches = []
 
     def run() -> None:
-        with beating() as pulse:
-            begin(Stretch.TRAINING)
-            watches.append(Watch(pulse, "version 7", Patience(30, ""), lambda: now[0]))
+        with track_progress() as work_progress:
+            begin_phase(WorkPhase.TRAINING)
+            watches.append(
+                HangWatchdog(work_progress, "version 7", WarningTimeout(30, ""), lambda: now[0])
+            )
             work()
 
     (folder / "hang").touch()
@@ -111,10 +113,10 @@ def hanging(folder: Path, work: Any) -> Iterator[tuple[Watch, list[float]]]:
     finally:
         (folder / "hang").unlink()
         thread.join()
-    assert watches[0].look(None) == Stillness(0, has_steps=False)
+    assert watches[0].look(None) == StallReport(0, has_steps=False)
 
 
-def look_later(watch: Watch, now: list[float]) -> Stillness:
+def look_later(watch: HangWatchdog, now: list[float]) -> StallReport:
     watch.look(None)
     now[0] += FIRST_WARNING_S
     return watch.look(None)
@@ -132,7 +134,7 @@ def check_hang(tmp_path: Path, said: list[str], kind: str, measures: bool) -> No
     # When its third batch hangs
     with hanging(tmp_path, work) as (watch, now):
         # Then the work stands still, and the log says where
-        assert look_later(watch, now) == Stillness(int(FIRST_WARNING_S), has_steps=True)
+        assert look_later(watch, now) == StallReport(int(FIRST_WARNING_S), has_steps=True)
         assert "at step 2" in said[-1] or "at step 3" in said[-1]
         assert "mine.py:" in said[-1]
         assert "(read_batch)" in said[-1]

@@ -14,7 +14,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from jax import lax
 
-from fluffle.worker.engines.jax.convolution_rewrite import rewritten
+from fluffle.worker.engines.jax.convolution_rewrite import with_fast_convolutions
 from tests.worker.xla import UNOPTIMISED, quick_options
 
 pytestmark = pytest.mark.slow
@@ -37,14 +37,14 @@ def compare(function: Any, *inputs: Any, left: str, options: dict[str, int] | No
     def both(*stacked: Any) -> Any:
         return [
             jax.vmap(jax.value_and_grad(one, every))(*stacked)
-            for one in (squares, rewritten(squares))
+            for one in (squares, with_fast_convolutions(squares))
         ]
 
     compiled = jax.jit(both).lower(*stacked).compile(compiler_options=options or quick_options())
     plain, ours = compiled(*stacked)
     for a, b in zip(jax.tree.leaves(plain), jax.tree.leaves(ours), strict=True):
         np.testing.assert_allclose(a, b, rtol=1e-4, atol=1e-3)
-    assert left not in str(jax.make_jaxpr(rewritten(squares))(*inputs))
+    assert left not in str(jax.make_jaxpr(with_fast_convolutions(squares))(*inputs))
 
 
 def convolve(

@@ -13,14 +13,14 @@ pytest.importorskip("tensorflow")
 import keras
 
 from fluffle.plugins.registry import FOLDER
-from fluffle.plugins.user_code import give
+from fluffle.plugins.user_code import register_local_class
 from fluffle.schemas import Experiment, Plan, UserError, tensors_sha256
 from fluffle.schemas.tables.task_and_partition import PartitionTable
 from fluffle.worker.data.nested_arrays import Examples
 from fluffle.worker.engines.dry_run import check
 from fluffle.worker.engines.registry import make_trainer
 from fluffle.worker.engines.tensorflow.dry_run import try_out
-from fluffle.worker.tasks.registry import use
+from fluffle.worker.tasks.registry import set_local_task
 from fluffle.worker.tasks.task import Task
 from fluffle.worker.training.interface import Job
 from tests.docs import ROOT
@@ -90,7 +90,7 @@ def test_a_model_that_nothing_measures_is_told_what_it_lacks() -> None:
 
 
 def test_its_own_step_is_taken_with_the_plans_optimizer() -> None:
-    trainer = make_trainer(plan_of(give(Doubling), momentum=0.9))
+    trainer = make_trainer(plan_of(register_local_class(Doubling), momentum=0.9))
     base = trainer.initial()
     trainer.train(base, Job("0", 1))  # something that must leave no trace
     trained = trainer.train(base, Job("1", 1))
@@ -100,7 +100,7 @@ def test_its_own_step_is_taken_with_the_plans_optimizer() -> None:
     np.testing.assert_allclose(trained.tensors["trainable/0"], w - 0.2 * gradient, atol=1e-5)
     assert trainer.evaluate(trained.tensors)[0]["loss"] < trainer.evaluate(base)[0]["loss"]
     with pytest.raises(UserError, match="proximal_mu changes the gradients"):
-        make_trainer(plan_of(give(Doubling), proximal_mu=0.1))
+        make_trainer(plan_of(register_local_class(Doubling), proximal_mu=0.1))
 
 
 @pytest.mark.nightly
@@ -110,7 +110,7 @@ def test_the_pages_gan_learns_and_is_the_same_again(
     # Given the page's task, tried before a run begins
     (tmp_path / "points.py").write_text((ROOT / "examples" / "gan.py").read_text())
     monkeypatch.setenv(FOLDER, str(tmp_path))
-    use(None, None)
+    set_local_task(None, None)
     check(experiment_of("points.py:Points"))
     plan = plan_of("points.py:Points", epochs=10, batch_size=30)
     one, other = make_trainer(plan), make_trainer(plan)

@@ -221,7 +221,7 @@ W0000 00:00:17.5 14 gpu_device.cc:2453] {too_new}
 W0000 00:00:17.6 14 gpu_device.cc:2453] {too_new}
 """
     with caplog.at_level(logging.WARNING):
-        tensorflow_log_filter._pass_on(heard)
+        tensorflow_log_filter._forward_messages(heard)
     assert caplog.messages == [too_new]
     assert "libtoy.so.12" in tensorflow_log_filter.missing_libraries
 

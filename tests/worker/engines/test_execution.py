@@ -61,7 +61,7 @@ class Counted(DigitsLr):
 
 def test_compiling_ahead_traces_the_step_once() -> None:
     tables = {
-        "task": {"name": user_code.give(Counted), "clients": 2},
+        "task": {"name": user_code.register_local_class(Counted), "clients": 2},
         "training": {"optimizer": "adam", "epochs": 1},
     }
     trainer: Any = make_trainer(Plan.of(Experiment.model_validate(tables), "delta"))

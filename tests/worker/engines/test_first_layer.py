@@ -15,7 +15,7 @@ import jax.numpy as jnp
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from fluffle.worker.engines.jax.first_layer import Carry, Row, first_layer
+from fluffle.worker.engines.jax.first_layer import Carry, StepBlock, first_layer
 from fluffle.worker.engines.jax.step_layout import Shape
 from tests.worker.xla import quick_options
 
@@ -50,7 +50,7 @@ def gradients_of(size: int) -> Any:
     return lowered.compile(compiler_options=quick_options())
 
 
-def one_by_one(carry: Carry, rows: Row) -> Carry:
+def one_by_one(carry: Carry, rows: StepBlock) -> Carry:
     for indices, count, rate in zip(*rows, strict=True):
         if count:
             (found, (others, metrics)), gradients = gradients_of(len(indices))(
@@ -70,7 +70,7 @@ def test_many_steps_are_what_they_are_one_by_one(size: int, steps: int, data: An
     counts[-1] = last
     indices = data.draw(st.lists(st.integers(0, 49), min_size=size * steps, max_size=size * steps))
     rates = np.linspace(0.2, 1.0, steps, dtype="float32")
-    rows = Row(np.array(indices, "int32").reshape(steps, size), counts, rates)
+    rows = StepBlock(np.array(indices, "int32").reshape(steps, size), counts, rates)
     begin = Carry(WEIGHTS, [jnp.zeros(())], [jnp.zeros(())], jnp.zeros(()))
     shape = Shape(1, steps, size, 0, masked=last < size, skips=last == 0)
     state = begin.others, begin.metrics

@@ -36,16 +36,16 @@ configure(2)
 import keras  # noqa: E402
 import tensorflow as tf  # noqa: E402
 
-from fluffle.worker.engines.tensorflow.batches import Batches  # noqa: E402
+from fluffle.worker.engines.tensorflow.batches import TensorFlowBatches  # noqa: E402
 from fluffle.worker.engines.tensorflow.custom_train_step import OwnStepTrainer  # noqa: E402
 from fluffle.worker.engines.tensorflow.gpu import Gpu  # noqa: E402
 from fluffle.worker.engines.tensorflow.gpu_batches import (  # noqa: E402
-    FromHost,
-    OnGpu,
+    GpuBatches,
+    HostBatches,
     batches_for,
 )
 from fluffle.worker.engines.tensorflow.streaming_trainer import StreamingTrainer  # noqa: E402
-from fluffle.worker.engines.tensorflow.trainer import Trainer  # noqa: E402
+from fluffle.worker.engines.tensorflow.trainer import TensorFlowTrainer  # noqa: E402
 from tests.worker.engines.gpu_kernels import lacks_kernel  # noqa: E402
 
 pytestmark = [pytest.mark.tensorflow, pytest.mark.slow]
@@ -80,7 +80,7 @@ def is_compiled(execution: Any) -> bool:
     return execution._step.full is not execution._step.plain
 
 
-def check_same(plan: Plan, gpu: Gpu, kind: type[Trainer] = Trainer) -> Any:
+def check_same(plan: Plan, gpu: Gpu, kind: type[TensorFlowTrainer] = TensorFlowTrainer) -> Any:
     """Check that a training and an evaluation give the same as on a CPU. Returns the trainer."""
     on_cpu, on_gpu = kind(plan), kind(plan, gpu)
     base = on_cpu.initial()
@@ -106,7 +106,7 @@ def check_same(plan: Plan, gpu: Gpu, kind: type[Trainer] = Trainer) -> Any:
 def test_a_batch_has_the_same_bits_and_needs_only_kernels_of_a_gpu(dtype: str, gpu: Gpu) -> None:
     task = load_task(plan_of(Images, dtype=dtype))
     examples = batches_for(gpu, task, "dataset", trains=True)
-    assert type(examples) is (OnGpu if gpu is ROOMY else FromHost)
+    assert type(examples) is (GpuBatches if gpu is ROOMY else HostBatches)
 
     @tf.function(input_signature=[tf.TensorSpec([None], tf.int32)], autograph=False)
     def batch(indices: Any) -> Any:
@@ -129,7 +129,7 @@ def test_a_training_asks_again_for_the_room_that_an_evaluation_did_not_get() -> 
     task = load_task(plan_of(Images))
     evaluated = batches_for(FULL, task, "dataset", trains=False)
     trained = batches_for(ROOMY, task, "dataset", trains=True, known=evaluated)
-    assert (type(evaluated), type(trained)) == (FromHost, OnGpu)
+    assert (type(evaluated), type(trained)) == (HostBatches, GpuBatches)
     np.testing.assert_array_equal(trained.first(3)[0], task.dataset().x[:3])
     assert batches_for(ROOMY, task, "dataset", trains=False, known=trained) is trained
     # The host needs no second copy either
@@ -137,7 +137,7 @@ def test_a_training_asks_again_for_the_room_that_an_evaluation_did_not_get() -> 
 
 
 def test_the_table_of_kernels_finds_a_gather_that_would_copy_the_data_set() -> None:
-    examples = Batches.of(load_task(plan_of(Images)), "dataset")
+    examples = TensorFlowBatches.of(load_task(plan_of(Images)), "dataset")
     traced = tf.function(examples.take).get_concrete_function(tf.TensorSpec([None], tf.int32))
     assert without_kernel(traced) == {"GatherV2"}
 
@@ -194,7 +194,7 @@ def test_the_accuracy_of_masked_sequences_is_that_of_keras(one_hot: bool) -> Non
         test = dataset
 
     plan = plan_of(Sequences)
-    on_cpu, on_gpu = Trainer(plan), Trainer(plan, ROOMY)
+    on_cpu, on_gpu = TensorFlowTrainer(plan), TensorFlowTrainer(plan, ROOMY)
     base = on_cpu.initial()
     assert on_gpu.evaluate(base)[0] == pytest.approx(on_cpu.evaluate(base)[0], abs=1e-5)
 
@@ -224,7 +224,7 @@ def test_named_inputs_with_and_without_text_train_as_on_a_cpu(text: bool) -> Non
             return x
 
     trainer = check_same(plan_of(Named), ROOMY)
-    assert type(trainer._examples("dataset", trains=True)) is (FromHost if text else OnGpu)
+    assert type(trainer._examples("dataset", trains=True)) is (HostBatches if text else GpuBatches)
 
 
 def test_a_stream_trains_as_on_a_cpu() -> None:
@@ -233,7 +233,7 @@ def test_a_stream_trains_as_on_a_cpu() -> None:
 
 def test_a_second_slot_uses_the_compiled_step_with_its_own_variables() -> None:
     plan = plan_of(Images)
-    first, second = Trainer(plan, ROOMY), Trainer(plan, ROOMY)
+    first, second = TensorFlowTrainer(plan, ROOMY), TensorFlowTrainer(plan, ROOMY)
     base = first.initial()
     expected = first.train(base, Job("0", 1)).tensors
     first.train(base, Job("1", 2))

@@ -18,7 +18,7 @@ from typing import Any
 import pytest
 
 from fluffle.base.sizes import MIB
-from fluffle.worker.engines.gpu_budget import taken_for
+from fluffle.worker.engines.gpu_budget import extra_gpu_bytes
 from tests.worker.engines.toy_driver import with_driver
 
 pytestmark = [
@@ -122,7 +122,7 @@ def test_in_any_order_of_starts_and_kills_the_examples_fill_but_keep_the_budget(
 ) -> None:
     draw = random.Random(seed)
     mib = draw.choice([300, 500, 700, 1500])
-    fitting = QUARTER // taken_for([mib * MIB])
+    fitting = QUARTER // extra_gpu_bytes([mib * MIB])
     has_examples: dict[Process, bool] = {}
     for _ in range(5):
         new = [start() for _ in range(draw.randint(1, 10))]

@@ -5,7 +5,13 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from fluffle.worker.engines.jax.step_layout import Shape, layout, orders, rounded, shape_of
+from fluffle.worker.engines.jax.step_layout import (
+    Shape,
+    epoch_orders,
+    layout,
+    round_up_steps,
+    shape_of,
+)
 
 
 @pytest.mark.parametrize(
@@ -25,9 +31,9 @@ def test_shapes(examples: int, padded: bool, expected: Shape) -> None:
 
 def test_steps_are_rounded_up_by_a_half_at_most() -> None:
     steps = range(1, 2000)
-    assert all(n <= rounded(n) <= max(n, 1.5 * n) for n in steps)
-    assert len({rounded(n) for n in steps}) < 24
-    assert rounded(0) == 0
+    assert all(n <= round_up_steps(n) <= max(n, 1.5 * n) for n in steps)
+    assert len({round_up_steps(n) for n in steps}) < 24
+    assert round_up_steps(0) == 0
 
 
 @pytest.mark.parametrize("examples", [1, 5, 10, 60, 64, 73])
@@ -57,7 +63,7 @@ def test_each_epoch_has_every_example_once(examples: int, padded: bool) -> None:
 
 
 def test_orders_are_as_likely_as_each_other() -> None:
-    found = orders(np.arange(60_000, dtype=np.uint64), np.full(60_000, 4), 1)[:, 0]
+    found = epoch_orders(np.arange(60_000, dtype=np.uint64), np.full(60_000, 4), 1)[:, 0]
     _, counts = np.unique(found, axis=0, return_counts=True)
     assert len(counts) == 24
     expected = len(found) / 24

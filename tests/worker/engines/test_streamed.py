@@ -7,7 +7,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from fluffle.plugins.user_code import give
+from fluffle.plugins.user_code import register_local_class
 from fluffle.schemas import Experiment, Plan, UserError
 from fluffle.schemas.tables.task_and_partition import PartitionTable
 from fluffle.worker.data.nested_arrays import Examples
@@ -24,7 +24,7 @@ from keras import layers  # noqa: E402
 
 from fluffle.worker.engines.tensorflow.dry_run import try_out  # noqa: E402
 from fluffle.worker.training.interface import Job  # noqa: E402
-from fluffle.worker.training.seeds import Streams, seeds_of  # noqa: E402
+from fluffle.worker.training.seeds import RandomStreams, seeds_of  # noqa: E402
 
 pytestmark = [pytest.mark.tensorflow, pytest.mark.slow]
 
@@ -59,7 +59,7 @@ class Streamed(StreamedTask):
     model, test = InMemory.model, InMemory.test
 
     def stream(self, client: str, seed: int) -> tf.data.Dataset:
-        drawn = Streams(SEED, client, TURN, 0).seeds("order", 2)[0]
+        drawn = RandomStreams(SEED, client, TURN, 0).seeds("order", 2)[0]
         numbers = [int(seeds_of(f"{drawn}:{n}", 1)[0, 0]) & 0x7FFFFFFF for n in range(EPOCHS)]
         number = numbers.index(seed) if seed in numbers else 0
         folded = tf.random.experimental.stateless_fold_in(tf.constant(drawn), number)
@@ -77,7 +77,7 @@ class Empty(Streamed):
 def plan(task: type[Task], **training: Any) -> Plan:
     tables = {
         "experiment": {"seed": SEED},
-        "task": {"name": give(task), "clients": 1, "validation": 0.0},
+        "task": {"name": register_local_class(task), "clients": 1, "validation": 0.0},
         "training": {"epochs": EPOCHS, "batch_size": 16, "learning_rate": 0.01, **training},
     }
     return Plan.of(Experiment.model_validate(tables), "delta")

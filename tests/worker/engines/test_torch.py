@@ -17,10 +17,10 @@ torch = pytest.importorskip("torch")
 from torch import nn  # noqa: E402
 
 import fluffle as fl  # noqa: E402
-from fluffle.schemas.tensors import FROZEN, not_finite, tensors_sha256  # noqa: E402
+from fluffle.schemas.tensors import FROZEN, first_non_finite, tensors_sha256  # noqa: E402
 from fluffle.worker.engines.registry import TORCH, make_trainer  # noqa: E402
-from fluffle.worker.engines.torch.data.batches import Batches  # noqa: E402
-from fluffle.worker.engines.torch.model.weights import Weights  # noqa: E402
+from fluffle.worker.engines.torch.data.batches import TorchBatches  # noqa: E402
+from fluffle.worker.engines.torch.model.weights import ModuleWeights  # noqa: E402
 from fluffle.worker.training.interface import Job  # noqa: E402
 from fluffle.worker.training.interrupt import TrainingStopped  # noqa: E402
 from tests.worker.engines.torch_tasks import cnn, pictures, trainer_of  # noqa: E402
@@ -223,7 +223,7 @@ def test_tied_frozen_and_infinite_weights_and_long_names_are_right(tmp_path: Any
     trainer = trainer_for(model)
     trainer.train(trainer.initial(), Job("0", 1))
     tensors = trainer.train(trainer.initial(), JOB).tensors
-    assert not_finite(tensors) is None
+    assert first_non_finite(tensors) is None
     assert FROZEN in tensors
     assert not any(name.endswith(("frozen.weight", "tied.weight")) for name in tensors)
     plain_turn(trainer, model, plain(model))
@@ -379,7 +379,7 @@ def test_each_tensor_of_an_own_kind_of_batch_reaches_the_device() -> None:
         return nn.functional.cross_entropy(model(batch[0].pair.pictures), batch[1])
 
     trainer = trainer_of(fl.torch_task(cnn, Noisy(), Noisy(), collate=collate, step=step))
-    x = Batches(trainer.task, "dataset", torch.device("meta"), cnn()).take(np.arange(3)).x
+    x = TorchBatches(trainer.task, "dataset", torch.device("meta"), cnn()).take(np.arange(3)).x
     assert x.pair.pictures.is_meta
     assert x.pair.name == "text"
     assert x.packed.data.is_meta
@@ -388,7 +388,7 @@ def test_each_tensor_of_an_own_kind_of_batch_reaches_the_device() -> None:
 
 def test_float64_on_mps_is_refused_by_name() -> None:
     with pytest.raises(fl.UserError, match=r"0\.weight has the dtype float64"):
-        Weights(cnn().double(), None, torch.device("mps"))
+        ModuleWeights(cnn().double(), None, torch.device("mps"))
 
 
 def test_an_augmentation_may_be_an_attribute_of_the_task() -> None:

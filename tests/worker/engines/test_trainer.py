@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 from numpy.typing import NDArray
 
-from fluffle.plugins.user_code import give
+from fluffle.plugins.user_code import register_local_class
 from fluffle.schemas import Experiment, Plan, Tensors, UserError, tensors_sha256
 from fluffle.schemas.tables.task_and_partition import PartitionTable
 from fluffle.worker.data.nested_arrays import Examples
@@ -27,7 +27,7 @@ import keras  # noqa: E402
 import tensorflow as tf  # noqa: E402
 from keras import layers  # noqa: E402
 
-from fluffle.worker.engines.tensorflow.trainer import Trainer  # noqa: E402
+from fluffle.worker.engines.tensorflow.trainer import TensorFlowTrainer  # noqa: E402
 
 pytestmark = [pytest.mark.tensorflow, pytest.mark.slow]
 
@@ -169,7 +169,7 @@ class Uneven(Noisy):
 
 def plan(task: type[Task], clients: int = 4, evaluate: int | None = None, **training: Any) -> Plan:
     tables = {
-        "task": {"name": give(task), "clients": clients},
+        "task": {"name": register_local_class(task), "clients": clients},
         "training": training,
         "evaluation": {"examples": evaluate, "test": "always"},
     }
@@ -189,7 +189,7 @@ def test_initial_weights_depend_on_the_seed_alone_and_leave_the_generators_as_th
     random.seed(1)
 
     # When two trainers give their initial weights, one of them after having trained
-    first, second = Trainer(plan(Noisy)), Trainer(plan(Noisy))
+    first, second = TensorFlowTrainer(plan(Noisy)), TensorFlowTrainer(plan(Noisy))
     second.train(first.initial(), Job("0", 0))
 
     # Then they are the same, named by group in the model's order, without seed generators
@@ -199,7 +199,7 @@ def test_initial_weights_depend_on_the_seed_alone_and_leave_the_generators_as_th
         *(f"non_trainable/{i}" for i in range(2)),
     ]
     # And another seed gives others, and nobody else's draws have changed
-    other = Trainer(plan(Noisy).model_copy(update={"seed": 7}))
+    other = TensorFlowTrainer(plan(Noisy).model_copy(update={"seed": 7}))
     assert tensors_sha256(other.initial()) != tensors_sha256(first.initial())
     assert random.random() == before
     assert np.random.get_state()[1].tolist() == numpy_before
@@ -236,7 +236,9 @@ def test_training_equals_keras_with_every_kind_of_optimizer(
     training: dict[str, Any], optimizer: Any
 ) -> None:
     # Given whole-client batches, so that the shuffle does not matter, and 5 epochs
-    trainer = Trainer(plan(Blobs, batch_size=30, epochs=5, learning_rate=0.05, **training))
+    trainer = TensorFlowTrainer(
+        plan(Blobs, batch_size=30, epochs=5, learning_rate=0.05, **training)
+    )
     base = trainer.initial()
 
     # When a client trains, after others did: their optimizer state must not show
@@ -265,7 +267,7 @@ def test_the_last_batch_keeps_its_true_shape(
     # Given a model whose every gradient is 1, and a client that batches do not divide
     monkeypatch.setattr(Ones, "client_indices", Uneven.client_indices)
     training = {"batch_size": batch_size, "epochs": 3, "optimizer": "sgd", "learning_rate": 0.5}
-    trainer = Trainer(plan(Ones, **training))
+    trainer = TensorFlowTrainer(plan(Ones, **training))
     base = trainer.initial()
 
     # When it trains
@@ -282,7 +284,9 @@ def test_every_client_takes_as_many_steps_as_the_plan_says(
 ) -> None:
     # Given a model whose every gradient is 1, and a client whose epochs are 1 to 8 batches of 4
     monkeypatch.setattr(Ones, "client_indices", Uneven.client_indices)
-    trainer = Trainer(plan(Ones, batch_size=4, steps=steps, optimizer="sgd", learning_rate=0.5))
+    trainer = TensorFlowTrainer(
+        plan(Ones, batch_size=4, steps=steps, optimizer="sgd", learning_rate=0.5)
+    )
     base = trainer.initial()
 
     # When it trains
@@ -303,7 +307,9 @@ def test_steps_of_a_model_that_takes_whole_batches_alone_are_as_many(
 
     monkeypatch.setattr(Ones, "model", model)
     monkeypatch.setattr(Ones, "client_indices", Uneven.client_indices)
-    trainer = Trainer(plan(Ones, batch_size=4, steps=5, optimizer="sgd", learning_rate=0.5))
+    trainer = TensorFlowTrainer(
+        plan(Ones, batch_size=4, steps=5, optimizer="sgd", learning_rate=0.5)
+    )
     base = trainer.initial()
 
     # When it trains, then an epoch is one step, and there are five
@@ -313,7 +319,9 @@ def test_steps_of_a_model_that_takes_whole_batches_alone_are_as_many(
 
 def test_steps_that_end_within_an_epoch_leave_the_others_of_it_out() -> None:
     # Given one weight for each example, and clients of 30
-    trainer = Trainer(plan(OneHot, batch_size=5, steps=8, optimizer="sgd", learning_rate=1.0))
+    trainer = TensorFlowTrainer(
+        plan(OneHot, batch_size=5, steps=8, optimizer="sgd", learning_rate=1.0)
+    )
     base = trainer.initial()
 
     # When client 1 of 4 takes eight steps of 5: six are an epoch
@@ -328,8 +336,8 @@ def test_steps_that_end_within_an_epoch_leave_the_others_of_it_out() -> None:
 
 def test_as_many_steps_as_epochs_have_give_the_same_bytes() -> None:
     # Given clients of 30 examples, in batches of 8
-    by_epochs = Trainer(plan(Blobs, batch_size=8, epochs=3))
-    by_steps = Trainer(plan(Blobs, batch_size=8, steps=12))
+    by_epochs = TensorFlowTrainer(plan(Blobs, batch_size=8, epochs=3))
+    by_steps = TensorFlowTrainer(plan(Blobs, batch_size=8, steps=12))
 
     # When one trains for three epochs, which are twelve steps
     base = by_epochs.initial()
@@ -341,7 +349,9 @@ def test_as_many_steps_as_epochs_have_give_the_same_bytes() -> None:
 
 def test_an_epoch_visits_each_example_of_the_client_once_and_no_other() -> None:
     # Given one weight for each example
-    trainer = Trainer(plan(OneHot, batch_size=5, epochs=2, optimizer="sgd", learning_rate=1.0))
+    trainer = TensorFlowTrainer(
+        plan(OneHot, batch_size=5, epochs=2, optimizer="sgd", learning_rate=1.0)
+    )
     base = trainer.initial()
 
     # When client 1 of 4 trains for two epochs in batches of 5
@@ -355,7 +365,7 @@ def test_an_epoch_visits_each_example_of_the_client_once_and_no_other() -> None:
 
 def test_integer_and_frozen_weights_survive() -> None:
     # Given a model with frozen weights and integers, one of which counts training steps
-    trainer = Trainer(plan(Counted, batch_size=10, epochs=2))
+    trainer = TensorFlowTrainer(plan(Counted, batch_size=10, epochs=2))
     base = trainer.initial()
     base["non_trainable/0"] = np.array([2_000_000_011, -3], np.int32)
 
@@ -385,7 +395,7 @@ def test_the_same_turn_gives_the_same_bytes_in_any_thread_whatever_was_trained_b
 ) -> None:
     # Given three trainers of one plan
     settings = plan(task, batch_size=8, epochs=2, optimizer=optimizer)
-    trainers = [Trainer(settings) for _ in range(3)]
+    trainers = [TensorFlowTrainer(settings) for _ in range(3)]
     base = trainers[0].initial()
     found: dict[tuple[int, str, int], str] = {}
 
@@ -427,10 +437,12 @@ def test_trainers_of_one_plan_share_the_trace_but_no_variables(training: dict[st
             traces.append(1)
             return super().preprocess(x)
 
-    first, second = (Trainer(plan(Traced, batch_size=4, epochs=40, **training)) for _ in range(2))
+    first, second = (
+        TensorFlowTrainer(plan(Traced, batch_size=4, epochs=40, **training)) for _ in range(2)
+    )
     base, states = first.initial(), [{}, {}]
 
-    def train(trainer: Trainer, client: int, found: list[Any]) -> None:
+    def train(trainer: TensorFlowTrainer, client: int, found: list[Any]) -> None:
         for turn in range(3):
             trained = trainer.train(
                 base, Job(str(client), turn, state=states[client], version=turn)
@@ -468,7 +480,7 @@ def test_clients_of_any_size_share_one_trace(monkeypatch: pytest.MonkeyPatch) ->
             traces.append(1)
             return super().preprocess(x)
 
-    trainer = Trainer(plan(Traced, batch_size=16))
+    trainer = TensorFlowTrainer(plan(Traced, batch_size=16))
     base = trainer.initial()
     trainer.train(base, Job("1", 0))
     once = len(traces)
@@ -482,7 +494,7 @@ def test_clients_of_any_size_share_one_trace(monkeypatch: pytest.MonkeyPatch) ->
 
 
 def test_what_cannot_be_trained_is_refused_and_says_why() -> None:
-    trainer = Trainer(plan(Uneven))
+    trainer = TensorFlowTrainer(plan(Uneven))
     base = trainer.initial()
     with pytest.raises(ValueError, match="client 0 has no examples"):
         trainer.train(base, Job("0", 0))
@@ -493,21 +505,23 @@ def test_what_cannot_be_trained_is_refused_and_says_why() -> None:
         trainer.evaluate({k: v for k, v in base.items() if k != "non_trainable/1"})
     with pytest.raises(ValueError, match="trainable/0"):
         trainer.train({**base, "trainable/0": base["trainable/0"].astype(np.float64)}, Job("3", 0))
-    blobs = Trainer(plan(Blobs))
+    blobs = TensorFlowTrainer(plan(Blobs))
     with pytest.raises(ValueError, match=r"there is no client '4'\. Clients are 0 to 3"):
         blobs.train(blobs.initial(), Job("4", 0))
-    misspelt = Trainer(plan(Blobs, optimizer="adamant"))
+    misspelt = TensorFlowTrainer(plan(Blobs, optimizer="adamant"))
     with pytest.raises(UserError, match="'adamant' must be sgd, adam"):
         misspelt.train(misspelt.initial(), Job("1", 0))
     known = plan(Blobs)
     with pytest.raises(UserError, match=r"no task 'nosuch': use one of .*mnist-cnn"):
-        Trainer(known.model_copy(update={"task": known.task.model_copy(update={"name": "nosuch"})}))
+        TensorFlowTrainer(
+            known.model_copy(update={"task": known.task.model_copy(update={"name": "nosuch"})})
+        )
 
 
 @pytest.mark.parametrize("task", [Blobs, Convolved])
 def test_an_evaluation_is_what_keras_evaluates(task: type[Task]) -> None:
     # Given trained weights
-    trainer = Trainer(plan(task, batch_size=10, epochs=3))
+    trainer = TensorFlowTrainer(plan(task, batch_size=10, epochs=3))
     weights = trainer.train(trainer.initial(), Job("0", 0)).tensors
 
     # When they are evaluated
@@ -525,7 +539,7 @@ def test_an_evaluation_is_what_keras_evaluates(task: type[Task]) -> None:
     assert metrics == pytest.approx(expected, rel=1e-5)
     assert examples == EXAMPLES
     # And as many examples as the plan says are used
-    _, few = Trainer(plan(task, evaluate=50)).evaluate(weights)
+    _, few = TensorFlowTrainer(plan(task, evaluate=50)).evaluate(weights)
     assert few == 50
 
 

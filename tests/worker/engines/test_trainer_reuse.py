@@ -18,14 +18,14 @@ from fluffle.aggregator.run_context import RunContext
 from fluffle.plugins import user_code
 from fluffle.schemas import Experiment, Plan
 from fluffle.simulation.virtual_run import VirtualRun
-from fluffle.worker.engines.trainer_reuse import Trainers
+from fluffle.worker.engines.trainer_reuse import TrainerPool
 from fluffle.worker.tasks.built_in.keras_tasks import DigitsLr
 from tests.worker.xla import quick_flags
 
 pytestmark = [pytest.mark.tensorflow, pytest.mark.slow]
 
 
-def run(folder: Path, trainers: Trainers | None, name: str = "digits-lr", **tables: Any) -> str:
+def run(folder: Path, trainers: TrainerPool | None, name: str = "digits-lr", **tables: Any) -> str:
     document: dict[str, Any] = {
         "experiment": {"versions": 3, "seed": 1},
         "task": {"name": name, "clients": 5},
@@ -60,7 +60,7 @@ def test_what_was_compiled_for_one_seed_gives_the_bytes_of_another(tmp_path: Pat
         {"partition": {"kind": "iid"}, "task": {"clients": 8}, "evaluation": {"examples": 80}},
         {"devices": {"delay_s": 9.0}},
     ]
-    trainers = Trainers()
+    trainers = TrainerPool()
     shared = [run(tmp_path / f"s{n}", trainers, **t) for n, t in enumerate(settings)]
     # When they run one after the other, one training is compiled for all
     assert (trainers.built, trainers.reused) == (1, 4)
@@ -85,7 +85,7 @@ class Scaled(DigitsLr):
 
 
 def test_a_users_task_is_compiled_anew_for_each_run(tmp_path: Path) -> None:
-    name, trainers = user_code.give(Scaled), Trainers()
+    name, trainers = user_code.register_local_class(Scaled), TrainerPool()
     for seed in (1, 2):
         tables = {"experiment": {"seed": seed, "versions": 1}, "training": {"epochs": 1}}
         shared = run(tmp_path / f"shared-{seed}", trainers, name, **tables)
@@ -95,8 +95,10 @@ def test_a_users_task_is_compiled_anew_for_each_run(tmp_path: Path) -> None:
 
 def test_a_trainer_that_no_other_run_can_use_is_not_kept() -> None:
     pytest.importorskip("keras")  # now, because its import can keep the callers' variables alive
-    experiment = Experiment.model_validate({"task": {"name": user_code.give(Scaled), "clients": 2}})
-    trainers = Trainers()
+    experiment = Experiment.model_validate(
+        {"task": {"name": user_code.register_local_class(Scaled), "clients": 2}}
+    )
+    trainers = TrainerPool()
     trainer = weakref.ref(trainers.of(Plan.of(experiment, "delta")))
     trainers.end()
     gc.collect()
@@ -113,9 +115,9 @@ from fluffle.aggregator.run_context import RunContext
 from fluffle.config.python_arguments import resolve
 from fluffle.monitor.terminal_display import Display
 from fluffle.runner.launch import launch
-from fluffle.worker.engines.trainer_reuse import Trainers
+from fluffle.worker.engines.trainer_reuse import TrainerPool
 
-trainers = Trainers()
+trainers = TrainerPool()
 for seed, rate in json.loads(sys.argv[1]):
     keys = {"task": "digits-lr", "clients": 3, "versions": 1, "engine": "jax", "partition": "iid"}
     keys |= {"seed": seed, "learning_rate": rate, "evaluation.every_updates": 0}

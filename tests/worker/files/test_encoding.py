@@ -14,7 +14,7 @@ import pytest
 
 import fluffle as fl
 from fluffle import UserError
-from fluffle.worker.data.reading_context import reading
+from fluffle.worker.data.reading_context import reading_context
 from tests.worker.files.test_tables import save_workbook
 
 ALL: dict[str, Any] = {
@@ -281,7 +281,7 @@ def test_like_keeps_the_numbers_of_classes(
         likes += [train.encoding, tmp_path / "e.json"]
     (tmp_path / "data").mkdir()
     for like in likes:
-        with reading(among_sites=True):
+        with reading_context(among_sites=True):
             test = saved(form, frame, tmp_path / "data", like=like)
         assert (test.classes, test.y.tolist()) == (train.classes, train.y.tolist())
     with pytest.raises(UserError, match="'new', but like= has only rare, well, sick"):

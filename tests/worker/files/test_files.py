@@ -17,7 +17,7 @@ from pyarrow import parquet
 
 from fluffle import ClientData, read_csv, read_images, read_npz, read_parquet
 from fluffle.schemas import UserError
-from fluffle.worker.data.reading_context import reading
+from fluffle.worker.data.reading_context import reading_context
 
 VISITS = """age,ward,stay,pain
 61,north,3.5,yes
@@ -345,7 +345,7 @@ def test_among_sites_a_task_says_what_a_number_means(tmp_path: Path) -> None:
     for name in ("cat", "dog"):
         (tmp_path / name).mkdir()
         Image.new("RGB", (2, 2)).save(tmp_path / name / "0.png")
-    with reading(among_sites=True):
+    with reading_context(among_sites=True):
         # Given files that other sites have others of, columns and classes have to be given
         with pytest.raises(UserError, match=r"the same columns .* write features=.* into the task"):
             read_csv(table, target="pain", classes=["none", "mild"])

@@ -17,11 +17,11 @@ from pydantic import TypeAdapter, ValidationError
 
 from fluffle.schemas import UserError
 from fluffle.schemas.metadata.column_mapping import TableMapping
-from fluffle.schemas.tables.columns import Columns, as_text, from_text
-from fluffle.worker.files.scans.path_patterns import Layout
+from fluffle.schemas.tables.columns import Columns, columns_from_json, columns_to_json
+from fluffle.worker.files.scans.path_patterns import PathPattern
 from fluffle.worker.files.scans.previews import slices_of
 from fluffle.worker.files.scans.scan_statistics import Fault, facts_of_file
-from fluffle.worker.files.study_data import study_fit
+from fluffle.worker.files.study_data import match_study_data
 from tests.scans import AGE, IMAGE, LAYOUTS, MASK, PATIENT, save, write_site
 
 ONES = np.ones((6, 5, 4), np.uint8)
@@ -35,7 +35,9 @@ def _here(tmp_path, monkeypatch):
 
 def fit(folder="data/a", paths=LAYOUTS["a"], columns=(PATIENT, IMAGE, MASK), **entries):
     layouts = {name: {"path": path} for name, path in zip(("image", "mask"), paths, strict=False)}
-    return study_fit(Path(folder), declared(columns), TableMapping(columns=layouts | entries))
+    return match_study_data(
+        Path(folder), declared(columns), TableMapping(columns=layouts | entries)
+    )
 
 
 def rows_of(found):
@@ -198,7 +200,7 @@ def test_a_wrong_declaration_is_explained(columns, cause):
 
 def test_columns_travel_whole_and_those_of_tables_have_no_new_keys():
     columns = declared([PATIENT, IMAGE, MASK])
-    assert {from_text(as_text(columns))} == {columns}
+    assert {columns_from_json(columns_to_json(columns))} == {columns}
     assert "file" not in columns[0].model_dump()
 
 
@@ -231,5 +233,5 @@ def test_no_changed_byte_of_a_header_ends_the_check():
 def test_any_pattern_is_refused_or_finds_only_what_is_in_the_folder(pattern):
     with suppress(UserError), tempfile.TemporaryDirectory() as folder:
         Path(folder, "aa/a.a").mkdir(parents=True)
-        rows = Layout("image", pattern).rows(Path(folder))
+        rows = PathPattern("image", pattern).rows(Path(folder))
         assert {row.files["image"] for row in rows} <= {"aa", "aa/a.a"}

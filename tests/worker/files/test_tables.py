@@ -603,7 +603,7 @@ def test_numbers_are_read_in_every_spelling_that_has_one_reading() -> None:
         german = english.translate(str.maketrans(".,", ",."))
         # Then either is the number where its marks say so, and else one of two readings
         for text, mark in ((english, "point"), (german, "comma")):
-            read = cell_parsing.number(text)
+            read = cell_parsing.parse_number(text)
             assert read is not None
             assert float(getattr(read, mark)) == value
             assert read.unclear == bool(re.fullmatch(r"-?[1-9]\d{0,2}[.,]\d{3}", text))

@@ -14,7 +14,7 @@ from fluffle.schemas import Plan
 from fluffle.schemas.tensors import FROZEN
 from fluffle.schemas.wire.task_headers import RunTask
 from fluffle.worker.engines.registry import make_trainer
-from fluffle.worker.language.inference import classified
+from fluffle.worker.language.inference import classify_texts
 from fluffle.worker.training.interface import Job
 
 torch = pytest.importorskip("torch")
@@ -97,7 +97,7 @@ def test_classes(name: str, tiny: Path, tmp_path: Path) -> None:
     task = fl.language_task(model, rows, test=rows, tokenizer=tiny)
     check_turn(task, model, items, transformers.DataCollatorWithPadding(tokenizer), tmp_path)
     made = task.request.base.made(tiny, tokenizer, ["0", "1"], True, False)
-    alone, together = (classified(made, task.read, texts)[0] for texts in (TEXTS[:1], TEXTS))
+    alone, together = (classify_texts(made, task.read, texts)[0] for texts in (TEXTS[:1], TEXTS))
     assert alone == pytest.approx(together, abs=1e-5)
 
 

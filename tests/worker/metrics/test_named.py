@@ -9,7 +9,7 @@ import pytest
 
 from fluffle.schemas.metrics.criterion import NAMED
 from fluffle.worker.metrics.built_in import NamedMetrics
-from fluffle.worker.metrics.predictions import of_classes, of_labels
+from fluffle.worker.metrics.predictions import class_predictions, label_predictions
 
 sklearn = pytest.importorskip("sklearn.metrics")
 
@@ -39,12 +39,12 @@ def test_classes(classes, form):
     if form == "tokens":  # sequences of three tokens, and one that is ignored
         outputs = np.pad(logits.reshape(100, 3, classes), [(0, 0), (0, 1), (0, 0)]).swapaxes(1, 2)
         targets = np.pad(y.reshape(100, 3), [(0, 0), (0, 1)], constant_values=-100)
-        found = measured(of_classes, outputs, targets, True, axis=1, ignored=-100)
+        found = measured(class_predictions, outputs, targets, True, axis=1, ignored=-100)
     else:
         outputs = logits if form == "logits" else shares
         targets = np.eye(classes)[y] if form == "one-hot" else y
         found = measured(
-            of_classes, outputs, targets, None if form == "unknown" else form == "logits"
+            class_predictions, outputs, targets, None if form == "unknown" else form == "logits"
         )
     expected = of_predictions(y, logits.argmax(1), "binary" if classes == 2 else "macro") | {
         "auc": sklearn.roc_auc_score(y, shares if classes > 2 else shares[:, 1], multi_class="ovr"),
@@ -61,7 +61,7 @@ def test_yes_or_no_labels_with_ties(labels, are_logits):
     y = (rng.uniform(size=(300, labels)) < 0.2).astype(int)
     logits = np.round(rng.normal(size=y.shape) + y)
     shares = 1 / (1 + np.exp(-logits))
-    found = measured(of_labels, logits if are_logits else shares, y.squeeze(), are_logits)
+    found = measured(label_predictions, logits if are_logits else shares, y.squeeze(), are_logits)
     expected = of_predictions(y, logits > 0, "binary" if labels == 1 else "macro") | {
         "auc": sklearn.roc_auc_score(y, shares),
         "balanced_accuracy": np.mean([*map(sklearn.balanced_accuracy_score, y.T, (logits > 0).T)]),
@@ -72,14 +72,19 @@ def test_yes_or_no_labels_with_ties(labels, are_logits):
 
 def test_one_class_has_no_auc_and_a_diverged_model_has_no_metric():
     y = np.zeros(14, int)
-    assert math.isnan(measured(of_classes, np.eye(2)[y], y, True)["auc"])
-    assert all(map(math.isnan, measured(of_classes, np.full((14, 2), np.nan), y, True).values()))
+    assert math.isnan(measured(class_predictions, np.eye(2)[y], y, True)["auc"])
+    assert all(
+        map(math.isnan, measured(class_predictions, np.full((14, 2), np.nan), y, True).values())
+    )
 
 
 @pytest.mark.parametrize("positive", [0, 1])
 def test_the_positive_class_is_scikit_learns_pos_label(positive):
     y, predicted = np.random.default_rng(0).integers(2, size=(2, 50))
-    for batch in (of_classes(np.eye(2)[predicted], y, True), of_labels(predicted, y, False)):
+    for batch in (
+        class_predictions(np.eye(2)[predicted], y, True),
+        label_predictions(predicted, y, False),
+    ):
         metrics = NamedMetrics(NAMED, positive)
         metrics.add(batch)
         for name, value in of_predictions(y == positive, predicted == positive, "binary").items():

@@ -30,7 +30,7 @@ from fluffle.worker.engines.registry import make_trainer
 from fluffle.worker.engines.runtime import configure
 from fluffle.worker.tasks.registry import _load
 from fluffle.worker.training import interface as trainings
-from fluffle.worker.training.seeds import Streams
+from fluffle.worker.training.seeds import RandomStreams
 from tests.worker.oracle.fitting import Job
 
 #: What rounding may do to a weight, absolute and relative to how far its tensor has moved.
@@ -69,14 +69,14 @@ def trained(seed: int, engine: str) -> Turn:
     elif drawn.parameters:
         training["optimizer_parameters"] = drawn.parameters
     tables = {
-        "task": {"name": user_code.give(task), "clients": 1, "validation": 0},
+        "task": {"name": user_code.register_local_class(task), "clients": 1, "validation": 0},
         "training": training,
     }
     plan = Plan.of(Experiment.model_validate(tables), "delta")
     if seed % 10 == 0:  # a run before had an equal plan, and another task
-        user_code.give(_task(seed + 1, engine)[1])
+        user_code.register_local_class(_task(seed + 1, engine)[1])
         make_trainer(plan)
-        user_code.give(task)
+        user_code.register_local_class(task)
     _load.cache_clear()  # as each run of a notebook does
     trainer: Any = make_trainer(plan)
     random = np.random.default_rng(seed)
@@ -122,7 +122,7 @@ def _moved(weights: Tensors, random: np.random.Generator) -> Tensors:
 
 def _drawn_by(trainer: Any, plan: Plan, turn: int) -> tuple[list[Any], list[Any]]:
     """The batches of each epoch of a turn, and the states of layers that draw random numbers."""
-    streams, mine = Streams(plan.seed, "0", turn, 0), trainer.task.client_indices("0")
+    streams, mine = RandomStreams(plan.seed, "0", turn, 0), trainer.task.client_indices("0")
     if plan.training.engine == "jax":
         shape = trainer.shape("0", None)
         laid, generators = trainer._drawing.orders([streams], [mine], shape, "order")

@@ -15,7 +15,7 @@ from fluffle.aggregator.service import AggregatorService
 from fluffle.broker import Closed, Envelope
 from fluffle.broker.embedded import EmbeddedBroker
 from fluffle.schemas import Experiment, UserError
-from fluffle.worker.services.answer_journal import Journal
+from fluffle.worker.services.answer_journal import AnswerJournal
 from fluffle.worker.services.worker import WorkerService
 from fluffle.worker.tasks import registry as tasks
 from tests.toy import write_toy
@@ -31,12 +31,12 @@ def test_every_line_is_there_as_soon_as_it_is_written_and_a_restart_appends(tmp_
     update = Envelope(b"1234", "client-update", "run:7:3", {"base_version": 5})
     # Given a worker that died between sending an update and its confirm
     broker = EmbeddedBroker()
-    dead = Journal(path).around(broker.worker("w", 1))
+    dead = AnswerJournal(path).around(broker.worker("w", 1))
     dead.close()
     with pytest.raises(Closed):
         dead.submit(update)
     # When it starts again and sends it once more
-    again = Journal(path).around(broker.worker("w", 1))
+    again = AnswerJournal(path).around(broker.worker("w", 1))
     again.submit(update)
     # Then, with the file still open, all of it can be read
     lines = read(path)
@@ -53,12 +53,12 @@ def test_every_line_is_there_as_soon_as_it_is_written_and_a_restart_appends(tmp_
 def test_a_journal_that_cannot_be_written_is_named(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
     with pytest.raises(UserError, match=r"cannot write the journal .*file/journal"):
-        Journal(tmp_path / "file" / "journal")
+        AnswerJournal(tmp_path / "file" / "journal")
 
 
 def test_what_a_worker_confirmed_is_what_the_ledger_has_or_will_get(tmp_path: Path) -> None:
     # Given a run with one worker that keeps a journal
-    tasks.use(f"{write_toy(tmp_path / 'toy').parent}/clouds.py:Clouds", None)
+    tasks.set_local_task(f"{write_toy(tmp_path / 'toy').parent}/clouds.py:Clouds", None)
     experiment = Experiment.model_validate(
         {
             "experiment": {"versions": 4},
@@ -67,7 +67,7 @@ def test_what_a_worker_confirmed_is_what_the_ledger_has_or_will_get(tmp_path: Pa
         }
     )
     broker, path = EmbeddedBroker(), tmp_path / "journal.jsonl"
-    worker = WorkerService(shared(Journal(path).around(broker.worker("w", 2)), "w"), 2)
+    worker = WorkerService(shared(AnswerJournal(path).around(broker.worker("w", 2)), "w"), 2)
     thread = threading.Thread(target=worker.run)
     thread.start()
     service = AggregatorService(

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from fluffle.schemas import Assignment, Experiment, GlobalModel, Plan, RunStamp, Tensors, UserError
-from fluffle.worker.services.turn import Train
+from fluffle.worker.services.turn import TrainClient
 from fluffle.worker.services.turn_answers import make_update
 from fluffle.worker.training.interface import TrainingResult
 
@@ -23,4 +23,4 @@ def test_weights_that_are_not_finite_are_no_update_even_if_the_loss_is_finite() 
     trained = TrainingResult(local, 10, {"loss": 0.5})
     # Then it is an error that names the weight
     with pytest.raises(UserError, match="trainable/0 is not finite"):
-        make_update(Train(turn, model), trained, None, {"worker": "w"}, np.random.default_rng)
+        make_update(TrainClient(turn, model), trained, None, {"worker": "w"}, np.random.default_rng)

@@ -10,7 +10,7 @@ from fluffle.broker import Envelope
 from fluffle.broker.embedded import EmbeddedBroker
 from fluffle.schemas import Evaluation, Experiment, GlobalModel, Plan, RunStamp
 from fluffle.worker.engines.registry import make_trainer
-from fluffle.worker.services.evaluator import Cadence, EvaluatorService
+from fluffle.worker.services.evaluator import EvaluationSchedule, EvaluatorService
 
 PATIENCE_S = 60.0
 RUN = RunStamp(run_id="run", run_started=1, epoch=1)
@@ -22,7 +22,7 @@ def last(attempt: int, run: RunStamp = RUN) -> GlobalModel:
 
 
 def test_only_what_was_published_since_it_came_is_waited_for() -> None:
-    cadence = Cadence()
+    cadence = EvaluationSchedule()
     # The newest model of the broker may be of a run that ended days ago, and comes again
     assert not cadence.waited_for(last(1))
     assert not cadence.waited_for(last(1))
@@ -57,7 +57,7 @@ def evaluated(version: int, *metrics: str) -> Evaluation:
 def test_the_last_version_is_measured_again_where_only_validation_examples_were(
     test: str, measured: tuple[str, ...], again: bool
 ) -> None:
-    cadence = Cadence()
+    cadence = EvaluationSchedule()
     # Given a version that is evaluated because it is time
     assert cadence.due(model(3, 5, test))
     assert model(3, 5, test).wants_test == (test == "always")
@@ -71,7 +71,7 @@ def test_the_last_version_is_measured_again_where_only_validation_examples_were(
 
 
 def test_a_run_that_goes_on_from_an_older_copy_is_evaluated_from_there() -> None:
-    cadence = Cadence()
+    cadence = EvaluationSchedule()
     assert cadence.due(model(30, 150, "end"))
     # When its folder was lost, and it goes on from a copy of three weeks ago
     assert cadence.due(model(2, 10, "end"))

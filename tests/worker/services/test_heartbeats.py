@@ -3,37 +3,39 @@
 from __future__ import annotations
 
 from fluffle.schemas.hang_timeout import FIRST_WARNING_S
-from fluffle.schemas.wire.stall_header import Stillness
-from fluffle.schemas.wire.transfer_progress import Progress
-from fluffle.worker.services.heartbeats import AGAIN_S, LONG_S, AtWork, LongTraining
-from fluffle.worker.training.progress import Stretch, begin
+from fluffle.schemas.wire.stall_header import StallReport
+from fluffle.schemas.wire.transfer_progress import TransferProgress
+from fluffle.worker.services.heartbeats import AGAIN_S, LONG_S, Heartbeats, LongTraining
+from fluffle.worker.training.progress import WorkPhase, begin_phase
 
 
 def test_a_turn_without_its_model_is_told_only_during_a_transfer() -> None:
     now = [0.0]
-    at_work = AtWork(lambda: now[0])
+    at_work = Heartbeats(lambda: now[0])
     with at_work.on("7"):
-        begin(Stretch.DOWNLOAD)
+        begin_phase(WorkPhase.DOWNLOAD)
         now[0] = LONG_S
         assert at_work.news() == []
-        assert at_work.news(Progress("downloading", 1, 9, 9)) == [LongTraining("7", Stillness(0))]
+        assert at_work.news(TransferProgress("downloading", 1, 9, 9)) == [
+            LongTraining("7", StallReport(0))
+        ]
 
 
 def test_only_trainings_that_take_long_are_told_and_not_again_at_once() -> None:
     # Given one training that is over soon, and two of one client's that are not
     now = 0.0
-    at_work = AtWork(lambda: now)
+    at_work = Heartbeats(lambda: now)
     with at_work.on("short"):
         assert at_work.news() == []
     with at_work.on("7"), at_work.on("7"):
         # Then they are told once they have taken long, and again much later
         assert at_work.news() == []
         now = LONG_S
-        assert at_work.news() == [LongTraining("7", Stillness(0))] * 2
+        assert at_work.news() == [LongTraining("7", StallReport(0))] * 2
         now = AGAIN_S
         assert at_work.news() == []
         now = AGAIN_S + LONG_S
-        assert at_work.news() == [LongTraining("7", Stillness(int(AGAIN_S)))] * 2
+        assert at_work.news() == [LongTraining("7", StallReport(int(AGAIN_S)))] * 2
     # And a worker that has nothing to tell says that it is there
     assert at_work.news() == []
     now += AGAIN_S
@@ -43,7 +45,7 @@ def test_only_trainings_that_take_long_are_told_and_not_again_at_once() -> None:
 
 def test_a_worker_gives_up_only_if_all_its_trainings_hang() -> None:
     now = 0.0
-    at_work = AtWork(lambda: now)
+    at_work = Heartbeats(lambda: now)
     assert at_work.if_all_hang() == []
     with at_work.on("7"):
         assert at_work.if_all_hang() == []

@@ -16,7 +16,7 @@ from fluffle.broker import Delivery, Envelope
 from fluffle.broker.embedded import EmbeddedBroker
 from fluffle.schemas import Assignment, Experiment, RunStamp
 from fluffle.worker.services.client_state_store import ClientStates
-from fluffle.worker.services.redelivered_turns import ReturnedTurns
+from fluffle.worker.services.redelivered_turns import RedeliveredTurns
 from fluffle.worker.services.shutdown import Shutdown
 from fluffle.worker.services.slot import Slot, SlotContext
 from tests.plugins.test_user_code import WEIGHTS, UsersTrainer
@@ -142,7 +142,7 @@ def test_a_turn_that_is_issued_again_in_reply_to_its_failure_is_trained(tmp_path
 
 def test_what_is_asked_anew_is_trained_anew() -> None:
     # Given a turn that was answered
-    turns, run = ReturnedTurns(), RunStamp(run_id="run", run_started=1, epoch=1)
+    turns, run = RedeliveredTurns(), RunStamp(run_id="run", run_started=1, epoch=1)
     turn = Assignment(run=run, assignment_id="run:1:0", client="0", turn=1, version=0)
     envelope = Envelope.of(turn)
     assert turns.begin(turn, Delivery(envelope, 0, 1)) is None

@@ -28,7 +28,7 @@ CLOUDS = "clouds.py:Clouds"
 
 @pytest.fixture(autouse=True)
 def clouds(tmp_path: Path) -> None:
-    tasks.use(f"{write_toy(tmp_path / 'toy').parent}/{CLOUDS}", None)
+    tasks.set_local_task(f"{write_toy(tmp_path / 'toy').parent}/{CLOUDS}", None)
 
 
 def run(
@@ -146,7 +146,7 @@ def test_a_missing_state_is_reported_only_if_the_task_keeps_one(
         path = write_toy(tmp_path / "keeps").parent / "clouds.py"
         code = path.read_text()
         path.write_text(code.replace(".mean())}, {}", '.mean())}, {"turns": np.ones(1)}'))
-        tasks.use(f"{path.parent}/{CLOUDS}", None)
+        tasks.set_local_task(f"{path.parent}/{CLOUDS}", None)
     # When a worker has lost what its clients kept
     ledger, _, _ = run(
         tmp_path / "run",

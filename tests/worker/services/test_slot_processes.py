@@ -20,7 +20,7 @@ import fluffle as fl
 from fluffle.base.cores import cores
 from fluffle.base.errors import own_traceback
 from fluffle.config.python_arguments import resolve
-from fluffle.runner.default_process_count import affordable
+from fluffle.runner.default_process_count import limit_processes
 from fluffle.runner.placement import Placement
 from fluffle.schemas import Plan
 from fluffle.schemas.tensors import tensors_sha256
@@ -232,7 +232,7 @@ def test_the_default_number_of_processes_fits(workers: int) -> None:
     task = fl.torch_task(cnn, pictures(60), pictures(9))
     experiment = resolve({}, {"task": task, "clients": 2}).experiment
     many = Placement(workers=workers, slots=10**6)
-    fitted = affordable(many, experiment, Path(), "real")
+    fitted = limit_processes(many, experiment, Path(), "real")
     if workers:
         assert 1 <= fitted.slots < many.slots
     else:

@@ -12,11 +12,11 @@ from fluffle.schemas.weights.client_states import (
     STATE_TENSOR,
     TOKEN_FILE,
     StateOffer,
-    unpacked_state,
+    unpack_state,
 )
 from fluffle.worker.services.client_state_store import ClientStates
 from fluffle.worker.services.state_transfer import StateTransfer
-from fluffle.worker.services.turn import Train
+from fluffle.worker.services.turn import TrainClient
 
 RUN = RunStamp(run_id="run", run_started=1, epoch=1)
 KEPT = {"own/count": np.arange(1000.0)}
@@ -40,11 +40,11 @@ def sent(folder, offer=OFFER, **tables):
     leader.publish_model(Envelope.of(model, offer.headers() if offer else {}))
     turn = Assignment(run=RUN, assignment_id="run:1:0", client="0", turn=1, version=0, after="")
     transfer = StateTransfer(broker.worker("w", 1), ClientStates(folder, 0), "w")
-    return transfer.save(Train(turn, model), KEPT, update_bytes=8)
+    return transfer.save(TrainClient(turn, model), KEPT, update_bytes=8)
 
 
 def test_a_state_arrives_as_it_was_and_stays_in_the_cache(tmp_path):
-    arrived = unpacked_state(sent(tmp_path))
+    arrived = unpack_state(sent(tmp_path))
     np.testing.assert_array_equal(arrived["own/count"], KEPT["own/count"])
     assert ClientStates(tmp_path).newest("run", "0").keys() == KEPT.keys()
 

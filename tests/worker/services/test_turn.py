@@ -13,17 +13,17 @@ from fluffle.schemas import Assignment, ClientUpdate, Experiment, GlobalModel, P
 from fluffle.worker.services.simulated_devices import SimulatedDevices
 from fluffle.worker.services.turn import (
     Action,
-    Available,
+    AwaitDevice,
+    AwaitModel,
     Begin,
-    Fetch,
-    Initialise,
+    InitialiseModel,
     Pause,
-    Report,
+    ReportFailure,
+    Sleep,
     Submit,
-    Train,
-    Wait,
-    drive,
-    turn_of,
+    TrainClient,
+    drive_turn,
+    turn_actions,
     verdict,
 )
 from fluffle.worker.services.turn_answers import delta
@@ -97,13 +97,13 @@ class Script:
     def __call__(self, step: Action) -> Any:
         self.steps.append(step)
         match step:
-            case Fetch():
+            case AwaitModel():
                 return self._models.pop(0) if self._models else None
-            case Available():
+            case AwaitDevice():
                 return self._in_time
-            case Train(needed=False):
+            case TrainClient(needed=False):
                 return None
-            case Train() | Initialise():
+            case TrainClient() | InitialiseModel():
                 return self._result
         return None
 
@@ -130,10 +130,10 @@ def test_a_turn_waits_for_its_model_trains_and_submits() -> None:
     mine, older, right = turn(run(epoch=3)), model(run(epoch=2)), model(run(epoch=3))
     script = Script([older, right], answer := update(mine))
     # When it is driven
-    drive(turn_of(mine), script)
+    drive_turn(turn_actions(mine), script)
     # Then it asks for a newer one, trains that and submits what came of it
-    assert script.kinds() == [Fetch, Fetch, Train, Pause, Submit]
-    assert script.steps[1] == Fetch(seen=older)
+    assert script.kinds() == [AwaitModel, AwaitModel, TrainClient, Pause, Submit]
+    assert script.steps[1] == AwaitModel(seen=older)
     assert script.steps[2].model is right  # type: ignore[union-attr]
     assert script.steps[-1] == Submit(answer)
 
@@ -141,27 +141,27 @@ def test_a_turn_waits_for_its_model_trains_and_submits() -> None:
 def test_a_turn_whose_training_fails_says_so() -> None:
     error = ValueError("no")
     script = Script([model(run(), 7)], error)
-    drive(turn_of(turn(run())), script)
-    assert script.steps[-1] == Report(error, 7)
+    drive_turn(turn_actions(turn(run())), script)
+    assert script.steps[-1] == ReportFailure(error, 7)
 
 
 def test_a_turn_of_the_past_is_dropped_and_so_is_one_whose_driver_stops() -> None:
     for models in ([model(run(), final=True)], [None]):
         script = Script(list(models), None)
-        drive(turn_of(turn(run())), script)
-        assert script.kinds() == [Fetch]
+        drive_turn(turn_actions(turn(run())), script)
+        assert script.kinds() == [AwaitModel]
 
 
 def test_first_weights_are_built_from_the_plan_that_the_turn_brings() -> None:
     plan = Plan.of(Experiment(), "delta")
     mine = Assignment.to_initialise(run(), plan)
     script = Script([], answer := update(mine))
-    drive(turn_of(mine), script)
-    assert script.steps == [Initialise(mine, plan), Submit(answer)]
+    drive_turn(turn_actions(mine), script)
+    assert script.steps == [InitialiseModel(mine, plan), Submit(answer)]
     # And one that brought none is a failure, not the end of a worker
     script = Script([], None)
-    drive(turn_of(mine.model_copy(update={"plan": None})), script)
-    assert script.kinds() == [Report]
+    drive_turn(turn_actions(mine.model_copy(update={"plan": None})), script)
+    assert script.kinds() == [ReportFailure]
 
 
 MODELS = st.one_of(
@@ -201,22 +201,24 @@ def test_whatever_the_replies_a_turn_sends_at_most_one_answer_for_a_model_that_i
     mine = turn(run(), exact=exact).model_copy(update={"turn": number})
     script = Script(models, ValueError("no") if fails else update(mine), in_time)
     # When it is driven to its end
-    drive(turn_of(mine, SimulatedDevices().train if simulated else None), script)
+    drive_turn(turn_actions(mine, SimulatedDevices().train if simulated else None), script)
     # Then it has trained at most once, for a fetched model that is the turn's
-    trained = [step for step in script.steps if isinstance(step, Train)]
+    trained = [step for step in script.steps if isinstance(step, TrainClient)]
     assert len(trained) <= 1
     for step in trained:
         assert any(step.model is m for m in given)
         assert verdict(mine, step.model) == "train"
     # And it has one answer at most: the last step, after a training that was needed
-    answers = [step for step in script.steps if isinstance(step, Submit | Report)]
-    assert answers == [step for step in script.steps[-1:] if isinstance(step, Submit | Report)]
+    answers = [step for step in script.steps if isinstance(step, Submit | ReportFailure)]
+    assert answers == [
+        step for step in script.steps[-1:] if isinstance(step, Submit | ReportFailure)
+    ]
     if answers:
         assert trained[0].needed
-        assert isinstance(answers[0], Report if fails else Submit)
+        assert isinstance(answers[0], ReportFailure if fails else Submit)
     # And where nothing was lost, dropped or late, it has one
     assert bool(answers) == any(step.needed for step in trained)
     # And times are those of a device that began
-    if any(isinstance(step, Wait) for step in script.steps):
+    if any(isinstance(step, Sleep) for step in script.steps):
         assert Begin in script.kinds()
         assert simulated

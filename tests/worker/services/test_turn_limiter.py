@@ -7,7 +7,7 @@ from collections import Counter
 
 import pytest
 
-from fluffle.worker.services.turn_limiter import Turnstile
+from fluffle.worker.services.turn_limiter import TurnLimiter
 
 TURNS = 400
 
@@ -19,7 +19,7 @@ def test_runs_that_have_work_get_as_many_turns_whatever_they_ask_for(
     places: int, threads: tuple[int, ...]
 ) -> None:
     # Given runs with so many turns waiting at all times, each more than there are places
-    turnstile = Turnstile(places)
+    turn_limiter = TurnLimiter(places)
     threads = tuple(max(one, places + 1) for one in threads)
     enough, lock = threading.Event(), threading.Lock()
     order: list[int] = []
@@ -27,7 +27,7 @@ def test_runs_that_have_work_get_as_many_turns_whatever_they_ask_for(
 
     def take_turns(run: int) -> None:
         nonlocal inside, most
-        while turnstile.enter(run, enough):
+        while turn_limiter.enter(run, enough):
             with lock:
                 inside += 1
                 most = max(most, inside)
@@ -36,7 +36,7 @@ def test_runs_that_have_work_get_as_many_turns_whatever_they_ask_for(
             lingering.wait(0.001)
             with lock:
                 inside -= 1
-            turnstile.leave(run)
+            turn_limiter.leave(run)
             if len(order) >= TURNS:
                 enough.set()
 
@@ -57,49 +57,49 @@ def test_runs_that_have_work_get_as_many_turns_whatever_they_ask_for(
 
 
 def test_a_run_without_work_leaves_the_others_all_places() -> None:
-    turnstile = Turnstile(2)
-    assert turnstile.enter("a")
-    assert turnstile.enter("a")
-    turnstile.leave("a")
-    assert turnstile.enter("a")
+    turn_limiter = TurnLimiter(2)
+    assert turn_limiter.enter("a")
+    assert turn_limiter.enter("a")
+    turn_limiter.leave("a")
+    assert turn_limiter.enter("a")
 
 
 def test_who_waits_for_a_model_gives_its_place_away_and_has_it_back() -> None:
     # Given a turn that is inside
-    turnstile = Turnstile(1)
-    assert turnstile.enter("a")
+    turn_limiter = TurnLimiter(1)
+    assert turn_limiter.enter("a")
     # When it waits for something else, another run gets in
-    with turnstile.aside("a"):
-        assert turnstile.enter("b")
-        turnstile.leave("b")
+    with turn_limiter.aside("a"):
+        assert turn_limiter.enter("b")
+        turn_limiter.leave("b")
     # Then it has its place again: nobody else gets in, and whoever is told to stop leaves
     stop = threading.Event()
     stop.set()
-    assert not turnstile.enter("b", stop)
-    turnstile.leave("a")
-    assert turnstile.enter("b")
+    assert not turn_limiter.enter("b", stop)
+    turn_limiter.leave("a")
+    assert turn_limiter.enter("b")
 
 
 def test_the_run_with_fewer_turns_inside_goes_first() -> None:
     # Given two places that run a has, and a queue in which it waits first
-    turnstile = Turnstile(2)
-    assert turnstile.enter("a")
-    assert turnstile.enter("a")
+    turn_limiter = TurnLimiter(2)
+    assert turn_limiter.enter("a")
+    assert turn_limiter.enter("a")
     order: list[str] = []
 
     def wait(run: str) -> None:
-        turnstile.enter(run)
+        turn_limiter.enter(run)
         order.append(run)
-        turnstile.leave(run)
+        turn_limiter.leave(run)
 
     waiting = []
     for number, run in enumerate(["a", "a", "b"], 1):
         waiting.append(threading.Thread(target=wait, args=(run,)))
         waiting[-1].start()
-        while len(turnstile._waiting) < number:
+        while len(turn_limiter._waiting) < number:
             pass
     # When one place becomes free
-    turnstile.leave("a")
+    turn_limiter.leave("a")
     for thread in waiting:
         thread.join()
     # Then b's turn, the last to come, was the first

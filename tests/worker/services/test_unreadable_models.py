@@ -13,7 +13,7 @@ import pytest
 from fluffle.broker import Envelope
 from fluffle.broker.embedded import EmbeddedBroker
 from fluffle.schemas import Experiment, GlobalModel, Plan, RunStamp
-from fluffle.schemas.messages import order
+from fluffle.schemas.messages import model_order
 from fluffle.worker.services.client_state_store import ClientStates
 from fluffle.worker.services.shutdown import Shutdown
 from fluffle.worker.services.slot import Slot, SlotContext
@@ -76,4 +76,4 @@ def test_a_slot_waits_for_the_real_newest(
     # Then it is taken
     (model,) = found
     assert model is not None
-    assert order(model.headers()) == order(real(1).headers)
+    assert model_order(model.headers()) == model_order(real(1).headers)

@@ -21,7 +21,7 @@ from fluffle.broker.embedded import EmbeddedBroker
 from fluffle.results.export import export
 from fluffle.schemas import Experiment, UserError
 from fluffle.site.gate.gate import Gate
-from fluffle.site.service.service import ResidentService
+from fluffle.site.service.service import SiteService
 from fluffle.worker.tasks import registry as tasks
 
 TASK = """
@@ -57,13 +57,13 @@ def site(tmp_path: Path) -> Iterator[Path]:
     np.save(tmp_path / "data.npy", DATA)
     task(tmp_path, LOSS)
     yield tmp_path
-    tasks.use(None, None)
+    tasks.set_local_task(None, None)
 
 
 def task(folder: Path, metrics: str) -> None:
     path = folder / f"means_{len(metrics)}.py"
     path.write_text(TASK.replace("{METRICS}", metrics))
-    tasks.use(f"{path}:Means", folder / "data.npy")
+    tasks.set_local_task(f"{path}:Means", folder / "data.npy")
 
 
 def finished(folder: Path) -> Path:
@@ -80,7 +80,7 @@ def finished(folder: Path) -> Path:
 
     def contribute() -> None:
         try:
-            ResidentService(Gate(broker.worker("lab-3", 0)), "lab-3").run()
+            SiteService(Gate(broker.worker("lab-3", 0)), "lab-3").run()
         except UserError as error:
             errors.append(error)
             lead.stop()
@@ -239,6 +239,6 @@ def test_held_out_examples_may_be_a_plain_pair(site: Path, said: list[str]) -> N
     pair = TASK.replace("return Examples(", "return (")
     path = site / "pair.py"
     path.write_text(pair.replace("{METRICS}", LOSS))
-    tasks.use(f"{path}:Means", site / "data.npy")
+    tasks.set_local_task(f"{path}:Means", site / "data.npy")
     finished(site)
     assert "loss on 2 held-out examples: global model 15.5000" in " ".join(said)

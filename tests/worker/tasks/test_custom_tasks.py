@@ -50,7 +50,7 @@ class Unfinished(Task):
 def nothing_told(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     monkeypatch.delenv(FOLDER, raising=False)
     yield
-    tasks.use(None, None)
+    tasks.set_local_task(None, None)
 
 
 @pytest.fixture
@@ -78,7 +78,7 @@ def test_a_plan_names_a_file_in_the_task_folder(
 ) -> None:
     # Given a folder with the file, and data elsewhere
     monkeypatch.setenv(FOLDER, str(file.parent))
-    tasks.use(None, data(tmp_path))
+    tasks.set_local_task(None, data(tmp_path))
     # When a plan names it
     task = load_task(plan())
     # Then pooled clients share its examples, and a resident client has them all
@@ -93,11 +93,11 @@ def test_a_class_may_have_a_name_in_any_script(file: Path, monkeypatch: pytest.M
     # Then a plan can name this class, and the same class in this process
     made = type(load_task(plan("my_task.py:任务")))
     assert made.__name__ == "任务"
-    assert type(load_task(plan(user_code.give(made)))) is made
+    assert type(load_task(plan(user_code.register_local_class(made)))) is made
 
 
 def test_what_a_person_says_beats_what_a_plan_names(file: Path, tmp_path: Path) -> None:
-    tasks.use(f"{file}:Mine", data(tmp_path))
+    tasks.set_local_task(f"{file}:Mine", data(tmp_path))
     assert type(load_task(plan("mnist-mlp"))).__name__ == "Mine"
     assert type(open_data(plan("elsewhere.py:Theirs"))).__name__ == "Mine"
 
@@ -141,7 +141,7 @@ def test_a_file_that_is_no_task_is_one_line(file: Path, place: str, says: str) -
     (file.parent / "broken.py").write_text("x = 0\ny = 1 / x\n")
     (file.parent / "typo.py").write_text("class Mine(\n")
     with pytest.raises(UserError, match=says):
-        tasks.use(str(file.parent / place), None)
+        tasks.set_local_task(str(file.parent / place), None)
 
 
 def test_without_a_folder_a_person_is_told_how_to_say_it(tmp_path: Path) -> None:
@@ -151,11 +151,11 @@ def test_without_a_folder_a_person_is_told_how_to_say_it(tmp_path: Path) -> None
     ):
         load_task(plan())
     with pytest.raises(UserError, match="there is no data at"):
-        tasks.use(None, tmp_path / "none")
+        tasks.set_local_task(None, tmp_path / "none")
 
 
 def test_what_a_task_of_ones_own_raises_names_its_line(file: Path, tmp_path: Path) -> None:
-    tasks.use(f"{file}:Mine", tmp_path)
+    tasks.set_local_task(f"{file}:Mine", tmp_path)
     with pytest.raises(UserError, match=r"my_task.py, line 15: FileNotFoundError"):
         open_data(plan())
 
@@ -176,7 +176,7 @@ def test_a_worker_py_of_the_users_shadows_nothing_and_its_neighbours_can_be_impo
     file.write_text("from shapes import WIDTH\nfrom fluffle import Task\n" + MINE)
     code = (
         "import sys; from fluffle.worker.tasks import registry as tasks; "
-        f"tasks.use({str(file) + ':Mine'!r}, None); "
+        f"tasks.set_local_task({str(file) + ':Mine'!r}, None); "
         "import fluffle.worker.engines.tensorflow.trainer as t; "
         "print('worker' in t.__name__, 'shapes' in sys.modules)"
     )

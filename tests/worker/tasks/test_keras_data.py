@@ -14,7 +14,7 @@ import tensorflow as tf
 
 import fluffle as fl
 from fluffle.schemas.tables.task_and_partition import PartitionTable
-from fluffle.worker.engines.keras_warnings import advise
+from fluffle.worker.engines.keras_warnings import warn_about_model
 from fluffle.worker.engines.tensorflow.dry_run import try_once
 from tests.worker.tasks.without_targets import NoLoss, OwnSteps, X, check, check_like_fit
 from tests.worker.xla import quick_flags
@@ -62,7 +62,9 @@ def test_a_worker_accepts_own_steps_without_call():
 )
 def test_a_batch_size_that_is_replaced_is_named(train, size, ending, caplog):
     task = fl.keras_task(NoLoss, train(), batches(5))(2, PartitionTable(), 0)
-    advise(task, NoLoss(), fl.Experiment.model_validate({"training": {"batch_size": size}}))
+    warn_about_model(
+        task, NoLoss(), fl.Experiment.model_validate({"training": {"batch_size": size}})
+    )
     said = [line for line in caplog.messages if "has batches of" in line]
     assert [line.endswith(ending) for line in said] == ([True] if ending else [])
 

@@ -15,12 +15,12 @@ import keras
 from scipy.sparse import csr_matrix
 
 import fluffle as fl
-from fluffle.plugins.user_code import file_of, give
+from fluffle.plugins.user_code import file_of, register_local_class
 from fluffle.schemas import Plan, UserError
 from fluffle.schemas.tables.task_and_partition import PartitionTable, TaskTable
 from fluffle.worker.engines.tensorflow.dry_run import try_out
-from fluffle.worker.engines.tensorflow.trainer import Trainer
-from fluffle.worker.tasks.keras.clone import batch_of, twin_of
+from fluffle.worker.engines.tensorflow.trainer import TensorFlowTrainer
+from fluffle.worker.tasks.keras.clone import copy_model, fixed_batch_size
 from fluffle.worker.training.interface import Job
 from fluffle.worker.training.keras.variables import tables_of
 from tests.docs import example
@@ -30,9 +30,12 @@ from tests.worker.models import X, Y
 pytestmark = [pytest.mark.tensorflow, pytest.mark.slow]
 
 
-def trainer(task: type[fl.Task], **partition: Any) -> Trainer:
-    tables = {"task": {"name": give(task), "clients": 3, "validation": 0}, "partition": partition}
-    return Trainer(Plan.of(fl.Experiment.model_validate(tables), "delta"))
+def trainer(task: type[fl.Task], **partition: Any) -> TensorFlowTrainer:
+    tables = {
+        "task": {"name": register_local_class(task), "clients": 3, "validation": 0},
+        "partition": partition,
+    }
+    return TensorFlowTrainer(Plan.of(fl.Experiment.model_validate(tables), "delta"))
 
 
 def test_a_scripts_model_begins_as_it_is_and_stays_so() -> None:
@@ -99,9 +102,9 @@ def test_a_batch_that_was_written_or_that_layers_remember_counts(
 ) -> None:
     model = keras.Sequential(layers)
     model(X)
-    assert batch_of(model) == batch_of(twin_of(model)) == whole
+    assert fixed_batch_size(model) == fixed_batch_size(copy_model(model)) == whole
     functional = keras.Model(model.inputs, model.outputs)
-    assert batch_of(functional) == batch_of(twin_of(functional)) == whole
+    assert fixed_batch_size(functional) == fixed_batch_size(copy_model(functional)) == whole
 
 
 TEXTS, NUMBERS = np.array(["so so", "so good"])[Y][:, None], (Y * 7 + 5)[:, None]
@@ -125,7 +128,7 @@ def test_what_a_layer_has_adapted_to_look_up_comes_along(layer: Any, x: Any) -> 
     # When clients train it, then they look up the same
     ours = trainer(fl.keras_task(model, (x, Y), (x, Y)))
     assert ours.train(ours.initial(), Job("0", 1)).examples == len(X) // 3
-    assert np.array_equal(tables_of(twin_of(model)), tables_of(model))
+    assert np.array_equal(tables_of(copy_model(model)), tables_of(model))
 
 
 def twice(x: Any, dtype: Any = None) -> Any:
@@ -164,7 +167,7 @@ def test_layers_may_have_functions_and_classes_that_nobody_registered(
     if functional:
         model = keras.Model(model.inputs, model.outputs)
     # Then another model has each in its place, and they are called what they were
-    twin = twin_of(model)
+    twin = copy_model(model)
     assert np.array_equal(twin(X), model(X))
     assert len(twin.losses) == len(model.losses)
     assert (twice.__name__, other.__name__, Squares.__name__) == ("twice", "twice", "Squares")
@@ -206,7 +209,7 @@ def test_layers_need_not_take_their_own_configuration_back(
     model = keras.Sequential([keras.Input((4,)), block, keras.layers.Dense(2)])
     if functional:
         model = keras.Model(model.inputs, model.outputs)
-    twin = twin_of(model)
+    twin = copy_model(model)
     assert np.array_equal(twin(X), model(X))
     assert [layer.name for layer in twin.layers] == [layer.name for layer in model.layers]
 
@@ -238,14 +241,14 @@ def test_a_compile_of_the_models_own_is_called_by_who_wrote_it() -> None:
     ours = trainer(fl.keras_task(make, (X, Y), (X, Y)))
     assert set(ours.train(ours.initial(), Job("0", 1)).metrics) == {"loss", "accuracy"}
     with pytest.raises(UserError, match="Pass a function that makes and compiles the model"):
-        twin_of(make())
+        copy_model(make())
 
 
 def test_functions_keep_their_names_where_several_threads_copy_a_model() -> None:
     layers = [keras.layers.Activation(twice) for _ in range(20)]
     model = keras.Sequential([keras.Input((4,)), *layers])
     with ThreadPoolExecutor(8) as pool:
-        list(pool.map(twin_of, [model] * 40))
+        list(pool.map(copy_model, [model] * 40))
     assert twice.__name__ == "twice"
 
 

@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from fluffle.plugins.user_code import give
+from fluffle.plugins.user_code import register_local_class
 from fluffle.schemas import Experiment, Plan, UserError
 from fluffle.schemas.tables.task_and_partition import PartitionTable
 from fluffle.worker.data.nested_arrays import Examples
@@ -25,7 +25,7 @@ import tensorflow as tf  # noqa: E402
 from keras import layers  # noqa: E402
 
 from fluffle.worker.engines.tensorflow.dry_run import try_out  # noqa: E402
-from fluffle.worker.engines.tensorflow.trainer import Trainer  # noqa: E402
+from fluffle.worker.engines.tensorflow.trainer import TensorFlowTrainer  # noqa: E402
 
 pytestmark = [pytest.mark.tensorflow, pytest.mark.slow]
 
@@ -92,7 +92,7 @@ class Text(Prices):
 
 def plan(task: type[Task]) -> Plan:
     tables = {
-        "task": {"name": give(task), "clients": 1},
+        "task": {"name": register_local_class(task), "clients": 1},
         "training": {"epochs": 12, "batch_size": 16, "learning_rate": 0.03},
     }
     return Plan.of(Experiment.model_validate(tables), "delta")
@@ -109,7 +109,7 @@ def plan(task: type[Task]) -> Plan:
 def test_it_learns_and_is_measured_by_its_own_metrics(
     task: type[Task], good: Callable[[dict[str, float]], bool]
 ) -> None:
-    trainer = Trainer(plan(task))
+    trainer = TensorFlowTrainer(plan(task))
     initial = trainer.initial()
     trained = trainer.train(initial, Job("0", 0))
     before, _ = trainer.evaluate(initial)
@@ -132,7 +132,7 @@ def test_it_learns_and_is_measured_by_its_own_metrics(
 )
 def test_a_regression_has_no_accuracy(metrics: Any, names: set[str]) -> None:
     task = type(f"Measured by {names}", (Prices,), {"metrics": metrics})
-    trainer = Trainer(plan(task))
+    trainer = TensorFlowTrainer(plan(task))
     measured = trainer.evaluate(trainer.initial())[0]
     assert set(measured) == names | {f"validation_{name}" for name in names}
 
@@ -198,7 +198,9 @@ def squared(y, predicted):
 def test_a_function_in_the_class_is_a_loss_or_metric_with_or_without_self(loss, name):
     found = []
     for given in (loss, name):
-        trainer = Trainer(plan(type("Function", (Prices,), {"loss": given, "metrics": squared})))
+        trainer = TensorFlowTrainer(
+            plan(type("Function", (Prices,), {"loss": given, "metrics": squared}))
+        )
         found.append(trainer.evaluate(trainer.initial())[0])
     assert found[0] == pytest.approx(found[1], rel=1e-5)
     assert found[0]["squared"] > 0
@@ -222,7 +224,7 @@ def test_an_output_without_a_loss_needs_no_target(by_name):
         "Two", (Prices,), {"loss": loss, "metrics": None, "model": model, "dataset": dataset}
     )
     try_out(task(1, PartitionTable(), 42))
-    trainer = Trainer(plan(task))
+    trainer = TensorFlowTrainer(plan(task))
     trained = trainer.train(trainer.initial(), Job("0", 0)).tensors
     # Then the loss is that of the output that has one
     x, y = Prices.dataset(None)

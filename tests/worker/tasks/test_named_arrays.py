@@ -15,7 +15,7 @@ import fluffle as fl
 from fluffle.aggregator.coordinator.admission import is_model
 from fluffle.schemas import Plan
 from fluffle.worker.engines.arrays.trainer import ArrayTrainer
-from fluffle.worker.tasks.named_arrays import own_name, tensor_name, travelling
+from fluffle.worker.tasks.named_arrays import arrays_to_tensors, own_name, tensor_name
 from fluffle.worker.tasks.running_statistics import statistics_in
 from fluffle.worker.training.interface import Job
 
@@ -141,7 +141,7 @@ def test_a_run_that_began_with_trainable_statistics_continues(
 
 
 def test_a_single_running_statistic_does_not_include_parts_of_its_name() -> None:
-    tensors = travelling({"w": ZEROS, "b": ZEROS, "obs_var": ONES}, "obs_var")
+    tensors = arrays_to_tensors({"w": ZEROS, "b": ZEROS, "obs_var": ONES}, "obs_var")
     assert [*tensors] == ["trainable/w", "trainable/b", "non_trainable/obs_var"]
 
 

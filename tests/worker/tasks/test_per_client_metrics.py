@@ -156,14 +156,14 @@ def test_the_devices_of_synthetic_data_have_test_examples_of_their_own() -> None
 @pytest.mark.parametrize("examples", [None, 100])
 def test_an_evaluation_says_how_clients_differ(examples: int | None) -> None:
     configure(2)
-    from fluffle.worker.engines.tensorflow.trainer import Trainer
+    from fluffle.worker.engines.tensorflow.trainer import TensorFlowTrainer
 
     tables: dict[str, Any] = {
         "task": {"name": "digits-lr", "clients": 5},
         "partition": {"kind": "shards"},
         "evaluation": {"by_client": True, "examples": examples, "test": "always"},
     }
-    trainer = Trainer(Plan.of(Experiment.model_validate(tables), "weights"))
+    trainer = TensorFlowTrainer(Plan.of(Experiment.model_validate(tables), "weights"))
     found, count = trainer.evaluate(trainer.train(trainer.initial(), Job("0", 1)).tensors)
     assert count == (examples or 360)
     # The client that trained is served better than those with other digits
@@ -178,7 +178,7 @@ def test_an_evaluation_says_how_clients_differ(examples: int | None) -> None:
 @pytest.mark.tensorflow
 def test_training_reads_no_test_example(monkeypatch: pytest.MonkeyPatch) -> None:
     configure(2)
-    from fluffle.worker.engines.tensorflow.trainer import Trainer
+    from fluffle.worker.engines.tensorflow.trainer import TensorFlowTrainer
 
     def refuse(task: Task) -> Examples:
         pytest.fail("a worker asked for the held-out examples")
@@ -186,6 +186,6 @@ def test_training_reads_no_test_example(monkeypatch: pytest.MonkeyPatch) -> None
     # Given a task whose test examples nobody may ask for
     monkeypatch.setattr(TASKS["digits-lr"], "test", refuse)
     tables = {"task": {"name": "digits-lr", "clients": 5}, "evaluation": {"by_client": True}}
-    trainer = Trainer(Plan.of(Experiment.model_validate(tables), "weights"))
+    trainer = TensorFlowTrainer(Plan.of(Experiment.model_validate(tables), "weights"))
     # Then it can be trained on all the same
     assert trainer.train(trainer.initial(), Job("0", 1)).examples > 0

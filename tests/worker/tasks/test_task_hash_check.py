@@ -45,9 +45,9 @@ def folders(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     (tmp_path / "here/rows.txt").write_text("ann bob")
     monkeypatch.chdir(tmp_path)
     yield
-    registry.use("here/ward.py:Ward")  # so that the folder leaves the module path
-    registry.forget()
-    registry.use()
+    registry.set_local_task("here/ward.py:Ward")  # so that the folder leaves the module path
+    registry.unload_tasks()
+    registry.set_local_task()
 
 
 def received(run_id: str = "first", name: str = "ward.py:Ward", **participation: bool) -> Plan:
@@ -64,7 +64,7 @@ def received(run_id: str = "first", name: str = "ward.py:Ward", **participation:
 
 def test_a_copy_with_another_name_is_the_same_task() -> None:
     Path("here/ours.py").write_text(TASK)
-    registry.use("here/ours.py:Ward")
+    registry.set_local_task("here/ours.py:Ward")
     assert type(registry.load_task(received())).__name__ == "Ward"
 
 
@@ -76,7 +76,7 @@ def test_other_code_is_refused_until_the_right_files_are_there(
     right = Path("here", changed).read_text()
     Path("here", changed).write_text(f"{right}\nYEAR = 2020\n")
     monkeypatch.setenv("FLUFFLE_TASK", "here")
-    registry.use("here/ward.py:Ward" if by_flag else None)
+    registry.set_local_task("here/ward.py:Ward" if by_flag else None)
     with pytest.raises(OtherTask, match=r"is ward.py:Ward \(hash \w{12}\), but this machine has"):
         registry.load_task(received())
     Path("here", changed).write_text(right)
@@ -85,19 +85,19 @@ def test_other_code_is_refused_until_the_right_files_are_there(
 
 @pytest.mark.parametrize("name", ["ward.py:Other", "not_at_the_centre.py:Other"])
 def test_another_class_is_refused(name: str) -> None:
-    registry.use("here/ward.py:Ward")
+    registry.set_local_task("here/ward.py:Ward")
     with pytest.raises(OtherTask, match=r"but this machine has ward\.py:Ward"):
         registry.load_task(received(name=name))
 
 
 def test_an_experiment_may_allow_variants(said: list[str]) -> None:
-    registry.use("here/ward.py:Other")
+    registry.set_local_task("here/ward.py:Other")
     assert type(registry.load_task(received(own_tasks=True))).__name__ == "Other"
     assert any("check yourself that this is the right task" in line for line in said)
 
 
 def test_a_run_keeps_its_data_and_the_next_run_reads_them_again() -> None:
-    registry.use("here/ward.py:Ward")
+    registry.set_local_task("here/ward.py:Ward")
     first = registry.load_task(received("first"))
     Path("here/rows.txt").write_text("ann")
     assert registry.load_task(received("first")) is first

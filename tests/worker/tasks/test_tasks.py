@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from fluffle.plugins.user_code import give
+from fluffle.plugins.user_code import register_local_class
 from fluffle.schemas import Experiment, Plan, Tensors, UserError, tensors_sha256
 from fluffle.worker import datasets
 from fluffle.worker.data.nested_arrays import Examples
@@ -23,7 +23,7 @@ from tests.marks import nightly_case
 
 configure(2)
 
-from fluffle.worker.engines.tensorflow.trainer import Trainer  # noqa: E402
+from fluffle.worker.engines.tensorflow.trainer import TensorFlowTrainer  # noqa: E402
 
 pytestmark = [pytest.mark.tensorflow, pytest.mark.slow]
 
@@ -98,7 +98,7 @@ def test_a_task_learns_more_than_chance_from_the_clients_of_its_own_data(
     # Given the real data, split among clients
     ready(of[0])
     made = plan(*of, **({"learning_rate": 0.01} | training))
-    trainer = Trainer(made)
+    trainer = TensorFlowTrainer(made)
     weights = trainer.initial()
 
     # When cohorts of them train, one cohort after the other, and their weights are averaged
@@ -120,7 +120,7 @@ def test_recurrent_and_time_convolutions_give_the_same_bytes_beside_another_trai
     # Given one client's update, trained alone
     ready(name)
     made = plan(name, 10, "natural", learning_rate=0.1)
-    trainers = [Trainer(made) for _ in range(2)]
+    trainers = [TensorFlowTrainer(made) for _ in range(2)]
     base = trainers[0].initial()
     alone = tensors_sha256(trainers[0].train(base, Job("3", 7)).tensors)
 
@@ -169,7 +169,7 @@ class _Coloured(CifarCnn):
 
 @pytest.mark.nightly
 def test_cifar_cnn_learns_colours() -> None:
-    trainer = Trainer(plan(give(_Coloured), 2, "iid", epochs=3, **ADAM))
+    trainer = TensorFlowTrainer(plan(register_local_class(_Coloured), 2, "iid", epochs=3, **ADAM))
     trained = trainer.train(trainer.initial(), Job("0", 0))
     assert trainer.evaluate(trained.tensors)[0]["accuracy"] > 0.8
 

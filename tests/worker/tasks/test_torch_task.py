@@ -19,7 +19,7 @@ import fluffle as fl  # noqa: E402
 from fluffle.results.export import export  # noqa: E402
 from fluffle.schemas.tensors import tensors_sha256  # noqa: E402
 from fluffle.worker.tasks.task import examples_of  # noqa: E402
-from fluffle.worker.tasks.torch.task import part_read  # noqa: E402
+from fluffle.worker.tasks.torch.task import loaded_part  # noqa: E402
 from fluffle.worker.training.interface import Job  # noqa: E402
 from tests.worker.engines.torch_tasks import cnn, pictures, trainer_of  # noqa: E402
 
@@ -104,7 +104,7 @@ def test_a_random_split_is_the_same_in_every_process() -> None:
             return random_split(Items(), [80, 40])[1]
 
     task = trainer_of(Split).task
-    places = [part_read(task, part).items.indices for part in ("dataset", "test")]
+    places = [loaded_part(task, part).items.indices for part in ("dataset", "test")]
     assert sorted(places[0] + places[1]) == [*range(120)]
 
 

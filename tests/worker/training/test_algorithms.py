@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 from pydantic import ValidationError
 
-from fluffle.plugins.user_code import give
+from fluffle.plugins.user_code import register_local_class
 from fluffle.schemas import Experiment, Plan, Tensors, tensors_sha256
 from fluffle.worker.training.interface import Job
 from fluffle.worker.training.seeds import Purpose
@@ -176,7 +176,9 @@ def test_moons_turns_are_those_of_equations_3_and_4() -> None:
 
     mu, temperature = 3.0, 0.4
     plan = plan_of(algorithm="moon", algorithm_parameters={"mu": mu, "temperature": temperature})
-    plan = plan.model_copy(update={"task": plan.task.model_copy(update={"name": give(Small)})})
+    plan = plan.model_copy(
+        update={"task": plan.task.model_copy(update={"name": register_local_class(Small)})}
+    )
     trainer, task = make_trainer(plan), load_task(plan)
     model, state = trainer.initial(), dict[str, Any]()
     previous = None

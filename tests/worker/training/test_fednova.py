@@ -109,7 +109,7 @@ def test_a_whole_run_with_unequal_clients_and_stragglers_is_the_papers(
     tmp_path: Path, solver: str
 ) -> None:
     # Given clients with 5 to 90 examples each, half of whose turns do only some of four epochs
-    from fluffle.worker.engines.tensorflow.trainer import Trainer
+    from fluffle.worker.engines.tensorflow.trainer import TensorFlowTrainer
 
     training = {"optimizer": "sgd", "learning_rate": RATE, "epochs": 4, "batch_size": 8}
     experiment = Experiment.model_validate(
@@ -126,7 +126,7 @@ def test_a_whole_run_with_unequal_clients_and_stragglers_is_the_papers(
     )
     assert VirtualRun(RunContext(experiment, tmp_path, run_id="run"), slots=2).run() == "finished"
     plan = Plan.of(experiment, "delta")
-    x = by_hand(tmp_path, plan, Trainer(plan).initial())
+    x = by_hand(tmp_path, plan, TensorFlowTrainer(plan).initial())
     state = Ledger(tmp_path).load().state
     assert state is not None
     for i in range(2):

@@ -27,9 +27,9 @@ def plan(task: str = "mnist-cnn", **training: Any) -> Plan:
 
 def test_the_proximal_term_is_in_every_gradient() -> None:
     # Given one batch of 20 examples, so that the order of examples does not matter
-    from fluffle.worker.engines.tensorflow.trainer import Trainer
+    from fluffle.worker.engines.tensorflow.trainer import TensorFlowTrainer
 
-    trainer = Trainer(plan(proximal_mu=2.0))
+    trainer = TensorFlowTrainer(plan(proximal_mu=2.0))
     base = trainer.initial()
     # When a client trains for four epochs
     ours = trainer.train(base, Job("7", 1)).tensors
@@ -70,10 +70,10 @@ def distance(one: Tensors, other: Tensors) -> float:
 
 
 def test_mu_of_zero_is_fedavg_to_the_byte_and_epochs_are_what_is_asked_for() -> None:
-    from fluffle.worker.engines.tensorflow.trainer import Trainer
+    from fluffle.worker.engines.tensorflow.trainer import TensorFlowTrainer
 
     settings: tuple[dict[str, Any], ...] = {}, {"proximal_mu": 0.0}, {"epochs": 2}
-    plain, zero, short = (Trainer(plan("mnist-mlp", **given)) for given in settings)
+    plain, zero, short = (TensorFlowTrainer(plan("mnist-mlp", **given)) for given in settings)
     base = plain.initial()
     reference = tensors_sha256(plain.train(base, Job("7", 1)).tensors)
     assert tensors_sha256(zero.train(base, Job("7", 1)).tensors) == reference

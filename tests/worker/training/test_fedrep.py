@@ -13,7 +13,7 @@ pytest.importorskip("tensorflow")
 import keras
 from keras import layers
 
-from fluffle.plugins.user_code import give
+from fluffle.plugins.user_code import register_local_class
 from fluffle.schemas import Experiment, Plan, UserError
 from fluffle.worker.data.nested_arrays import Examples
 from fluffle.worker.engines.dry_run import check
@@ -65,7 +65,7 @@ def tables(
     task: type[Task] = Heads, keep: str | None = "head*", parameters: Any = None, **training: Any
 ) -> dict[str, Any]:
     return {
-        "task": {"name": give(task), "clients": 3},
+        "task": {"name": register_local_class(task), "clients": 3},
         "training": {
             **{"optimizer": "sgd", "learning_rate": RATE, "batch_size": 8, "epochs": 5},
             **{"algorithm": "fedrep", "algorithm_parameters": parameters},

@@ -40,7 +40,10 @@ def test_an_algorithm_that_keeps_something_needs_no_key(tmp_path: Path) -> None:
 def test_where_the_aggregator_did_not_know_the_algorithm_the_key_is_named() -> None:
     from fluffle.worker.engines.registry import make_trainer
 
-    tables = {"task": {"name": "digits-lr"}, "training": {"algorithm": user_code.give(Counting)}}
+    tables = {
+        "task": {"name": "digits-lr"},
+        "training": {"algorithm": user_code.register_local_class(Counting)},
+    }
     trainer = make_trainer(Plan.of(Experiment.model_validate(tables), "delta"))
     with pytest.raises(fl.UserError, match=r"with training\.keep_state = true"):
         trainer.train(trainer.initial(), Job("0", 1))

@@ -10,7 +10,7 @@ import pytest
 
 from fluffle.schemas import Experiment, Plan, UserError
 from fluffle.schemas.tensors import Spec
-from fluffle.worker.training.message_size import check_fits
+from fluffle.worker.training.message_size import check_message_size
 
 #: 1.2 GB, and something small.
 LARGE: Spec = {"trainable/0": ("float32", (1, 300_000_000)), "trainable/1": ("float32", (4,))}
@@ -18,7 +18,7 @@ LARGE: Spec = {"trainable/0": ("float32", (1, 300_000_000)), "trainable/1": ("fl
 
 def test_the_largest_weight_and_the_limit_are_named() -> None:
     with pytest.raises(UserError) as refused:
-        check_fits(LARGE, lambda: {"trainable/0": "embedding/embeddings"})
+        check_message_size(LARGE, lambda: {"trainable/0": "embedding/embeddings"})
     said = str(refused.value)
     assert "\n" not in said
     assert "needs 1.2 GB, but the limit is 1 GB" in said
@@ -27,11 +27,11 @@ def test_the_largest_weight_and_the_limit_are_named() -> None:
 
 def test_what_a_strategy_sends_along_counts_and_what_fits_fits() -> None:
     half: Spec = {"trainable/0": ("float32", (150_000_000,))}
-    check_fits(half)
+    check_message_size(half)
     with pytest.raises(UserError, match=r"needs 1\.2 GB with the tensors that the strategy adds"):
-        check_fits(half, copies=2)
+        check_message_size(half, copies=2)
     with pytest.raises(UserError, match="20,001 tensors to send"):
-        check_fits({f"trainable/{i}": ("float32", ()) for i in range(20_001)})
+        check_message_size({f"trainable/{i}": ("float32", ()) for i in range(20_001)})
 
 
 @pytest.mark.slow
@@ -60,7 +60,7 @@ class Large(Task):
     test = dataset
 """
     )
-    registry.use(f"{tmp_path / 'large.py'}:Large", None)
+    registry.set_local_task(f"{tmp_path / 'large.py'}:Large", None)
     tables: dict[str, Any] = {"task": {"name": "large.py:Large", "clients": 2}}
     try:
         experiment = Experiment.model_validate(tables)
@@ -72,4 +72,4 @@ class Large(Task):
         sent = make_trainer(Plan.of(frozen, "delta")).initial()
         assert sum(np.asarray(a).nbytes for a in sent.values()) < 9_000
     finally:
-        registry.use(None, None)
+        registry.set_local_task(None, None)

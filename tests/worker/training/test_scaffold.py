@@ -79,14 +79,14 @@ def by_hand(folder: Path, plan: Plan, start: Tensors, option: str) -> tuple[Poin
 @pytest.mark.parametrize("option", [nightly_case("I"), "II"])
 def test_a_whole_run_is_the_one_that_the_papers_equations_give(tmp_path: Path, option: str) -> None:
     # Given six rounds of three of six clients each, whose data have nothing in common
-    from fluffle.worker.engines.tensorflow.trainer import Trainer
+    from fluffle.worker.engines.tensorflow.trainer import TensorFlowTrainer
 
     aggregation = {**ROUNDS["aggregation"], "control_option": option}
     experiment = Experiment.model_validate({**ROUNDS, "aggregation": aggregation})
     assert VirtualRun(RunContext(experiment, tmp_path, run_id="run"), slots=2).run() == "finished"
     # When the same rounds are done by hand
     plan = Plan.of(experiment, "delta")
-    x, c = by_hand(tmp_path, plan, Trainer(plan).initial(), option)
+    x, c = by_hand(tmp_path, plan, TensorFlowTrainer(plan).initial(), option)
     # Then model and control variate are the same, to float32
     state = Ledger(tmp_path).load().state
     assert state is not None

@@ -21,7 +21,7 @@ from fluffle.aggregator.ledger.summary import summarise
 from fluffle.aggregator.ledger.writer import Ledger
 from fluffle.aggregator.run_context import RunContext
 from fluffle.commands.app import app
-from fluffle.plugins.user_code import give
+from fluffle.plugins.user_code import register_local_class
 from fluffle.results.export import state_of
 from fluffle.schemas import Experiment, Plan, Tensors, UserError
 from fluffle.schemas.tensors import FROZEN, model_groups
@@ -73,7 +73,7 @@ class Adapted(Blobs):
 def tables(task: type[Task], weights: dict[str, Any], **more: Any) -> dict[str, Any]:
     return {
         "experiment": {"versions": 6},
-        "task": {"name": give(task), "clients": 4},
+        "task": {"name": register_local_class(task), "clients": 4},
         "partition": {"kind": "shards", "shards_per_client": 1},
         "training": {"optimizer": "adam", "learning_rate": 0.01, "batch_size": 20},
         "participation": {"concurrency": 4},

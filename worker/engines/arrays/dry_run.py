@@ -9,22 +9,22 @@ from collections.abc import Collection
 from fluffle.schemas import Experiment, UserError
 from fluffle.schemas.messages import VALIDATION
 from fluffle.schemas.tables import task_and_partition
-from fluffle.schemas.tensors import copied, spec
+from fluffle.schemas.tensors import copy_tensors, spec
 from fluffle.worker.checks.metrics import check_metrics
 from fluffle.worker.engines.arrays.test_data_check import check_parts
 from fluffle.worker.engines.arrays.trainer import (
     NO_STRAGGLERS,
-    accepted,
+    accepted_arguments,
     begin_run,
-    evaluation,
     first_weights,
     has_statistics,
+    make_evaluate,
 )
 from fluffle.worker.tasks.array_task import ArrayTask
 from fluffle.worker.tasks.named_arrays import own_arrays
 from fluffle.worker.tasks.registry import users_code
 from fluffle.worker.tasks.usable_client import first_usable_client
-from fluffle.worker.training.message_size import check_fits
+from fluffle.worker.training.message_size import check_message_size
 
 _log = logging.getLogger(__name__)
 
@@ -54,7 +54,9 @@ def check(task: ArrayTask, experiment: Experiment) -> None:
         raise UserError(f"{NO_STRAGGLERS}: set devices.stragglers = 0")
     signature = inspect.signature(task.train)
     try:
-        signature.bind(*_GIVEN, **accepted(task.train, version=0, extras={}, steps=None, epochs=1))
+        signature.bind(
+            *_GIVEN, **accepted_arguments(task.train, version=0, extras={}, steps=None, epochs=1)
+        )
     except TypeError:
         raise UserError(
             f"{type(task).__name__}.train{signature} must take ({', '.join(_GIVEN)})"
@@ -62,11 +64,11 @@ def check(task: ArrayTask, experiment: Experiment) -> None:
     shared = begin_run(task, experiment.training)
     seed = experiment.experiment.seed
     weights = first_weights(task, seed)
-    check_fits(spec(weights))
+    check_message_size(spec(weights))
     own = own_arrays(weights)
     _warn_about_unknown_statistics(task, own)
-    wants = accepted(task.evaluate, version=0, state_of=lambda client: {})
-    evaluate = evaluation(task, shared, lambda: copied(own), wants, lambda: seed)
+    wants = accepted_arguments(task.evaluate, version=0, state_of=lambda client: {})
+    evaluate = make_evaluate(task, shared, lambda: copy_tensors(own), wants, lambda: seed)
     metrics = shared.mode.evaluated(evaluate, has_statistics(task, own))
     if metrics and all(name.startswith(VALIDATION) for name in metrics):
         raise UserError(

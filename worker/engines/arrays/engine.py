@@ -15,9 +15,9 @@ from fluffle.schemas import Experiment, Plan, Tensors, UserError
 from fluffle.schemas.tables.training import DEFAULT_ENGINE
 from fluffle.worker.engines.arrays import dry_run
 from fluffle.worker.engines.arrays.trainer import ArrayTrainer, begin_run
-from fluffle.worker.engines.interface import STEPS_NEED_EXAMPLES, Engine, of_other_framework
+from fluffle.worker.engines.interface import STEPS_NEED_EXAMPLES, Engine, wrong_framework_error
 from fluffle.worker.tasks.array_task import ArrayTask
-from fluffle.worker.tasks.named_arrays import own_arrays, readable, write_npz
+from fluffle.worker.tasks.named_arrays import own_arrays, to_user_arrays, write_npz
 from fluffle.worker.tasks.task import Task
 from fluffle.worker.training.interface import InitialWeights
 
@@ -69,12 +69,12 @@ class ArrayEngine(Engine):
 
     def model_for_folder(self, plan: Plan, weights: Tensors) -> Tensors:
         """The arrays have the same names as in ``fluffle export --format npz``."""
-        return readable(weights)
+        return to_user_arrays(weights)
 
     def save(self, model: Tensors, plan: Plan, path: Path) -> None:
         write_npz(model, path)
 
     def initial(self, plan: Plan, path: Path) -> InitialWeights:
         if path.suffix != ".keras":
-            raise of_other_framework(plan, path, "a .npz file")
+            raise wrong_framework_error(plan, path, "a .npz file")
         raise UserError(f"{path} is a Keras model, but an ArrayTask needs arrays. Use a .npz file.")

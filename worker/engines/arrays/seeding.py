@@ -17,11 +17,11 @@ from fluffle.base.global_random import (
     ONE_AT_A_TIME,
     has_torch,
     libraries_used_since,
-    positions,
-    seeded,
+    rng_positions,
+    temporary_seed,
 )
 from fluffle.base.logs import WarnOnce
-from fluffle.worker.engines.arrays.shared_model import kept_by, uses_keras, using_model_of
+from fluffle.worker.engines.arrays.shared_model import reachable_objects, uses_keras, using_model_of
 from fluffle.worker.tasks.array_task import ArrayTask
 
 _log = logging.getLogger(__name__)
@@ -31,7 +31,7 @@ _NOISY_LIBRARIES = ("opacus", "tensorflow_privacy")
 _KERAS = "Keras"
 
 
-def has_noisy_library() -> bool:
+def has_privacy_library() -> bool:
     """Returns whether this process has imported a library for differentially private training."""
     return any(name in sys.modules for name in _NOISY_LIBRARIES)
 
@@ -40,7 +40,7 @@ def _seed_keras(task: ArrayTask, seed: int) -> None:
     """A model that the task keeps has a generator in each dropout layer."""
     keras = sys.modules["keras"]
     keras.utils.set_random_seed(seed)
-    models = (value for value in kept_by(task) if isinstance(value, keras.Layer))
+    models = (value for value in reachable_objects(task) if isinstance(value, keras.Layer))
     for variable in (variable for model in models for variable in model.variables):
         if variable.name == "seed_generator_state":
             variable.assign([random.getrandbits(31), 0])
@@ -68,7 +68,7 @@ class Seeding:
 
         seed: returns a number below 2^32. None: the generators stay as they are.
         """
-        is_secret = has_noisy_library()
+        is_secret = has_privacy_library()
         if is_secret and seed and method == "train" and self._task.seeds_generators:
             self._warn(
                 "The task has imported a library for private training, so the global random "
@@ -79,12 +79,12 @@ class Seeding:
                 yield
             return
         if self._may_draw(method):
-            with self._waiting(method), ONE_AT_A_TIME:
+            with self._report_contention(method), ONE_AT_A_TIME:
                 if self._may_draw(method):  # another thread may have found out meanwhile
                     with self._seeded(method, seed()):
                         yield
                     return
-        with using_model_of(self._task), self._watched(method):
+        with using_model_of(self._task), self._detect_draws(method):
             yield
 
     def _may_draw(self, method: str) -> bool:
@@ -97,11 +97,11 @@ class Seeding:
         had_torch = has_torch()
         Seeding._changes += 1
         try:
-            with seeded(seed):
+            with temporary_seed(seed):
                 if uses_keras(self._task):
                     _seed_keras(self._task, seed)
                     used.add(_KERAS)
-                before = {} if is_known else positions()
+                before = {} if is_known else rng_positions()
                 yield
                 if not is_known:
                     self._used[method] = used | libraries_used_since(before)
@@ -114,10 +114,10 @@ class Seeding:
             )
 
     @contextmanager
-    def _watched(self, method: str) -> Iterator[None]:
+    def _detect_draws(self, method: str) -> Iterator[None]:
         """Notices if a method draws although its first call did not."""
         changes = Seeding._changes
-        before = positions()
+        before = rng_positions()
         yield
         used = libraries_used_since(before)
         if used and changes == Seeding._changes and changes % 2 == 0:
@@ -131,7 +131,7 @@ class Seeding:
             )
 
     @contextmanager
-    def _waiting(self, method: str) -> Iterator[None]:
+    def _report_contention(self, method: str) -> Iterator[None]:
         """Tells the user if trainings wait for each other."""
         if method != "train":
             yield

@@ -30,7 +30,7 @@ def using_model_of(task: ArrayTask) -> AbstractContextManager[Any]:
     has_library = any(name in sys.modules for name in _LIBRARIES)
     if task.seeds_generators and (has_library or uses_keras(task)):
         return ONE_AT_A_TIME
-    keeps_model = any(map(_is_model, set(map(type, kept_by(task)))))
+    keeps_model = any(map(_is_model, set(map(type, reachable_objects(task)))))
     return ONE_AT_A_TIME if keeps_model else nullcontext()
 
 
@@ -40,12 +40,12 @@ def uses_keras(task: ArrayTask) -> bool:
     """
     if "tensorflow" not in sys.modules or "keras" not in sys.modules:
         return False
-    values = kept_by(task)
+    values = reachable_objects(task)
     names = (v.__name__ if isinstance(v, type(sys)) else type(v).__module__ for v in values)
     return any(str(name).partition(".")[0] in ("keras", "tensorflow") for name in names)
 
 
-def kept_by(task: ArrayTask) -> list[object]:
+def reachable_objects(task: ArrayTask) -> list[object]:
     """Returns the attributes of the task and its classes, the global variables of their files, and
     what small dicts, lists and tuples among these contain.
     """

@@ -13,7 +13,7 @@ from fluffle.schemas import UserError
 from fluffle.worker.data.alignment import description_of
 from fluffle.worker.data.client_data import ClientData
 from fluffle.worker.data.description import Description
-from fluffle.worker.data.description_diff import compare, refuse
+from fluffle.worker.data.description_diff import compare, refuse_differences
 from fluffle.worker.data.nested_arrays import Examples
 from fluffle.worker.data.stored_readings import readings_of_run
 from fluffle.worker.tasks.array_task import ArrayTask
@@ -39,7 +39,7 @@ def check_parts(task: ArrayTask, warn: Callable[[str], None]) -> None:
             examples_of(task, "test")
     for source, own in others.items():
         found = compare(own, training, source, "dataset()")
-        refuse(found, "encoding")
+        refuse_differences(found, "encoding")
         is_same_target = {*(own.classes or ())} & {*(training.classes or ())}
         for difference in found:
             if difference.aspect != "classes" or is_same_target:

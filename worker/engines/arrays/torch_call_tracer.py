@@ -31,7 +31,7 @@ class _Use:
     held_statistics: bool = False
 
 
-class Watch:
+class CallTracer:
     """Watches one evaluation in the thread that runs it."""
 
     def __init__(self, calls: Calls, has_statistics: bool) -> None:
@@ -158,12 +158,12 @@ class _Hooks:
     """PyTorch's hooks belong to the process. They exist while any thread has a watch."""
 
     def __init__(self) -> None:
-        self._watches: dict[int, Watch] = {}
+        self._watches: dict[int, CallTracer] = {}
         self._installed = ExitStack()
         self._lock = threading.Lock()
 
     @contextmanager
-    def reporting_to(self, watch: Watch) -> Iterator[None]:
+    def reporting_to(self, watch: CallTracer) -> Iterator[None]:
         """Inside this context, the watch hears of this thread's modules."""
         with self._lock:
             if not self._watches:
@@ -182,7 +182,7 @@ class _Hooks:
         is_compiling = getattr(getattr(torch, "compiler", None), "is_dynamo_compiling", bool)
         train = torch.nn.Module.train
 
-        def current() -> Watch | None:
+        def current() -> CallTracer | None:
             return None if is_compiling() else self._watches.get(threading.get_ident())
 
         def before(module: Any, inputs: object) -> None:

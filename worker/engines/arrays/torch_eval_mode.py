@@ -13,7 +13,7 @@ from collections.abc import Callable
 from fluffle.base.global_random import has_torch
 from fluffle.base.logs import WarnOnce
 from fluffle.schemas import UserError
-from fluffle.worker.engines.arrays.torch_call_tracer import Calls, Watch
+from fluffle.worker.engines.arrays.torch_call_tracer import Calls, CallTracer
 
 _log = logging.getLogger(__name__)
 
@@ -38,23 +38,23 @@ class EvaluationMode:
         """
         if not (self._watches and has_torch()):
             return evaluate()
-        watch = Watch(self._calls, has_statistics)
+        watch = CallTracer(self._calls, has_statistics)
         try:
             metrics = watch.run(evaluate)
             if (calls := _calls_after(watch)) != watch.calls:
-                watch = Watch(calls, has_statistics)
+                watch = CallTracer(calls, has_statistics)
                 metrics = watch.run(evaluate)
         except UserError:
             if not watch.has_corrected:
                 raise
-            watch = Watch("none", has_statistics)
+            watch = CallTracer("none", has_statistics)
             metrics = watch.run(evaluate)
         self._calls = watch.calls
         self._watches = self._may_vary or not watch.is_careful()
         self._report(watch)
         return metrics
 
-    def _report(self, watch: Watch) -> None:
+    def _report(self, watch: CallTracer) -> None:
         if watch.has_corrected:
             self._warn(
                 "evaluate() does not call model.eval(), so Fluffle turns training mode off. Call "
@@ -68,7 +68,7 @@ class EvaluationMode:
             )
 
 
-def _calls_after(watch: Watch) -> Calls:
+def _calls_after(watch: CallTracer) -> Calls:
     """Returns the calls that should have been corrected in this evaluation."""
     if watch.calls == "none" or watch.measures_statistics:
         return "none"

@@ -21,25 +21,26 @@ from fluffle.schemas.tensors import (
     DTYPES,
     Array,
     Spec,
-    copied,
+    copy_tensors,
     is_float,
-    misfit,
     model_groups,
     spec,
+    spec_mismatch,
 )
 from fluffle.schemas.weights.extras import checked_extras, extras_in
+from fluffle.schemas.wire.field_types import is_site
 from fluffle.worker.engines.arrays.seeding import Seeding
 from fluffle.worker.engines.arrays.torch_eval_mode import EvaluationMode
 from fluffle.worker.tasks.array_task import ArrayTask
 from fluffle.worker.tasks.earlier import users_arguments
 from fluffle.worker.tasks.named_arrays import (
+    arrays_to_tensors,
     as_tensor,
     bits_of,
     copied_arrays,
     own_arrays,
     own_name,
     tensor_name,
-    travelling,
 )
 from fluffle.worker.tasks.per_client_metrics import ByClient, Indices
 from fluffle.worker.tasks.registry import load_task, users_code
@@ -50,8 +51,8 @@ from fluffle.worker.tasks.running_statistics import (
 )
 from fluffle.worker.tasks.training_keys import TrainingKeys
 from fluffle.worker.training.interface import ALL, Job, Scope, TrainingResult
-from fluffle.worker.training.message_size import check_fits
-from fluffle.worker.training.seeds import Streams
+from fluffle.worker.training.message_size import check_message_size
+from fluffle.worker.training.seeds import RandomStreams
 
 _log = logging.getLogger(__name__)
 
@@ -76,14 +77,14 @@ class _Shared:
 
 def begin_run(task: ArrayTask, training: TrainingTable) -> _Shared:
     """Give the task the settings of a new run. The runs of a sweep may share one task."""
-    arguments = accepted(task.train, epochs=training.epochs).keys() - _own_defaults(task)
+    arguments = accepted_arguments(task.train, epochs=training.epochs).keys() - _own_defaults(task)
     optional = arguments & _with_defaults(task)
     if "epochs" in optional - users_arguments(optional):
         _log.info(
             f"Fluffle sets the argument epochs of {type(task).__name__}.train (training.epochs)."
         )
     keys = TrainingKeys(training, arguments)
-    may_vary = bool(accepted(task.evaluate, version=0, state_of=None))
+    may_vary = bool(accepted_arguments(task.evaluate, version=0, state_of=None))
     shared = _Shared(keys, Seeding(task), EvaluationMode(task.corrects_mode, may_vary))
     vars(task)["_of_run"] = shared
     task.training = keys.outside_turns
@@ -124,7 +125,9 @@ class ArrayTrainer:
         stated = stated_statistics(arrays, task.running_statistics)
         self._statistics = named_statistics(arrays) | stated
         self._has_statistics = has_statistics(task, arrays)
-        check_fits({tensor_name("trainable", key): found for key, found in self._spec.items()})
+        check_message_size(
+            {tensor_name("trainable", key): found for key, found in self._spec.items()}
+        )
 
     def initial(self) -> Tensors:
         """Returns the weights of version 0."""
@@ -139,7 +142,7 @@ class ArrayTrainer:
         """
         streams = job.streams(self._plan.seed)
         # The aggregator knows the seed, so it must not decide the random numbers of a site.
-        seed = (lambda: _seed_of(streams)) if job.client.isdecimal() else None
+        seed = None if is_site(job.client) else lambda: _seed_of(streams)
         with self._shared.seeding.calling("train", seed), self._shared.keys.turn(job.version):
             return self._train(base, job)
 
@@ -150,7 +153,7 @@ class ArrayTrainer:
         started = time.perf_counter()
         rng = job.streams(self._plan.seed).generator("task")
         wanted = self._spec if job.submodel is None else spec(own_arrays(model_groups(base)))
-        given = self._own(base, wanted), job.client, rng, _own_state(job.state)
+        given = self._to_task_arrays(base, wanted), job.client, rng, _own_state(job.state)
         wants = self._optional_arguments(base, job)
         with users_code(self._task):
             made: Any = self._task.train(*given, **wants)
@@ -166,7 +169,7 @@ class ArrayTrainer:
         return TrainingResult(
             self._checked(local, base, wanted),
             int(examples),
-            numbers(metrics, "train()"),
+            numeric_metrics(metrics, "train()"),
             time.perf_counter() - started,
             extra=checked_extras(sent[0], "train() returned as its fifth value") if sent else {},
             state=_kept_state(after or {}),
@@ -176,9 +179,9 @@ class ArrayTrainer:
         """Returns the optional arguments that the task's ``train`` has. Raises: UserError if it
         lacks one that this turn needs.
         """
-        extras = copied(extras_in(base))
+        extras = copy_tensors(extras_in(base))
         epochs = job.epochs or self._plan.training.epochs
-        arguments = accepted(
+        arguments = accepted_arguments(
             self._task.train, version=job.version, extras=extras, steps=job.steps, epochs=epochs
         )
         orders = {"extras": extras, "steps": job.steps, "epochs": self._plan.extras and job.epochs}
@@ -211,14 +214,16 @@ class ArrayTrainer:
             # A site has only its own state.
             return _own_state(scope.state if scope.state_of is None else scope.state_of(client))
 
-        wants = accepted(self._task.evaluate, version=scope.version, state_of=kept)
+        wants = accepted_arguments(self._task.evaluate, version=scope.version, state_of=kept)
         if scope.test_indices is not None:
-            wants |= accepted(self._task.evaluate, test_indices=scope.test_indices)
+            wants |= accepted_arguments(self._task.evaluate, test_indices=scope.test_indices)
             if "test_indices" not in wants:
                 raise UserError("the task's evaluate() has no argument test_indices=slice(None)")
-        streams = Streams(self._plan.seed, "", 0, scope.version)
+        streams = RandomStreams(self._plan.seed, "", 0, scope.version)
         seed = None if scope.at_site else lambda: _seed_of(streams)
-        evaluate = evaluation(self._task, self._shared, lambda: self._own(weights), wants, seed)
+        evaluate = make_evaluate(
+            self._task, self._shared, lambda: self._to_task_arrays(weights), wants, seed
+        )
         metrics = self._shared.mode.evaluated(evaluate, self._has_statistics)
         decides = {name: value for name, value in metrics.items() if name.startswith(VALIDATION)}
         if decides and not scope.test:
@@ -232,7 +237,10 @@ class ArrayTrainer:
         ``evaluate`` has no argument ``test_indices``, the result is empty.
         """
         task = self._task
-        if not accepted(task.evaluate, test_indices=None) or task.partition.kind != "natural":
+        if (
+            not accepted_arguments(task.evaluate, test_indices=None)
+            or task.partition.kind != "natural"
+        ):
             return {}
         if (owners := task.test_owners()) is None:
             return {}
@@ -250,7 +258,7 @@ class ArrayTrainer:
     def scores(self, weights: Tensors, scope: Scope) -> tuple[Array, Array]:
         """As ``ScoringTrainer.scores``, from the task's ``test_scores``."""
         with self._shared.seeding.calling("evaluate", None), users_code(self._task):
-            given = self._task.test_scores(self._own(weights))
+            given = self._task.test_scores(self._to_task_arrays(weights))
             scores = np.asarray(given, np.float64).ravel()
         y = np.asarray(self._test_targets()).ravel()
         if len(scores) != len(y):
@@ -263,13 +271,13 @@ class ArrayTrainer:
         held_out = self._task.test()  # may be a pair (x, y)
         return held_out.y if hasattr(held_out, "y") else held_out[1]
 
-    def _own(self, tensors: Tensors, wanted: Spec | None = None) -> dict[str, Any]:
+    def _to_task_arrays(self, tensors: Tensors, wanted: Spec | None = None) -> dict[str, Any]:
         """Returns copies of these weights under the names that the task uses. Raises: ValueError if
         the weights do not fit the task's model.
         """
         arrays = own_arrays(model_groups(tensors))
         wanted = self._spec if wanted is None else wanted
-        if wrong := misfit(spec(arrays), wanted):
+        if wrong := spec_mismatch(spec(arrays), wanted):
             raise ValueError(f"these weights do not fit {self._plan.task.name}: {wrong}")
         return {key: np.array(arrays[key]) for key in self._spec if key in wanted}
 
@@ -321,7 +329,7 @@ def has_statistics(task: ArrayTask, arrays: Tensors) -> bool:
     return bool(task.running_statistics or statistics_in(arrays))
 
 
-def evaluation(
+def make_evaluate(
     task: ArrayTask,
     shared: _Shared,
     arrays: Callable[[], dict[str, Any]],
@@ -336,7 +344,7 @@ def evaluation(
     def evaluate() -> dict[str, float]:
         own = arrays()
         with shared.seeding.calling("evaluate", seed), users_code(task):
-            return numbers(task.evaluate(own, **wants), "evaluate()")
+            return numeric_metrics(task.evaluate(own, **wants), "evaluate()")
 
     return evaluate
 
@@ -344,7 +352,7 @@ def evaluation(
 def first_weights(task: ArrayTask, seed: int) -> Tensors:
     """Returns version 0 of a task. Raises: UserError if an array cannot be sent."""
     with Seeding(task).calling("weights", lambda: seed), users_code(task):
-        return travelling(_named(task.weights()), task.running_statistics)
+        return arrays_to_tensors(_named(task.weights()), task.running_statistics)
 
 
 def _named(weights: Any) -> Any:
@@ -354,11 +362,11 @@ def _named(weights: Any) -> Any:
     return {str(key) if isinstance(key, int) else key: array for key, array in weights.items()}
 
 
-def _seed_of(streams: Streams) -> int:
+def _seed_of(streams: RandomStreams) -> int:
     return int(streams.seeds("global", 1)[0, 0]) % 2**32
 
 
-def accepted(method: Callable[..., Any], **optional: Any) -> dict[str, Any]:
+def accepted_arguments(method: Callable[..., Any], **optional: Any) -> dict[str, Any]:
     """Returns the keyword arguments in ``optional`` that this method of a task accepts."""
     known = _parameters_of(getattr(method, "__func__", method))
     return {name: value for name, value in optional.items() if name in known}
@@ -394,7 +402,7 @@ def _kept_state(own: Mapping[str, Any]) -> Tensors:
     return {tensor_name(_OWN, key): array for key, array in arrays.items()}
 
 
-def numbers(metrics: Mapping[str, Any], where: str) -> dict[str, float]:
+def numeric_metrics(metrics: Mapping[str, Any], where: str) -> dict[str, float]:
     """Returns the metrics as numbers."""
     try:
         return {str(name): float(value) for name, value in metrics.items()}

@@ -36,7 +36,7 @@ class _Asked(UserError):
         self.what = (start, given)
 
 
-def called(
+def call_per_lane(
     turns: Sequence[TurnOf], call: Callable[[int, Turn], T], answer: Answer
 ) -> list[T | UserError]:
     """Calls ``call(lane, turn)`` for each lane, and returns the results. If a call raises an
@@ -48,7 +48,7 @@ def called(
         asked: dict[int, _Asked] = {}
         for lane in (lane for lane in range(len(turns)) if lane not in found):
             try:
-                found[lane] = call(lane, _answered(turns[lane], iter(answers[lane])))
+                found[lane] = call(lane, _replay_turn(turns[lane], iter(answers[lane])))
             except _Asked as request:
                 asked[lane] = request
             except UserError as error:
@@ -62,7 +62,7 @@ def called(
     return [found[lane] for lane in range(len(turns))]
 
 
-def _answered(turn_of: TurnOf, answers: Iterator[Any]) -> Turn:
+def _replay_turn(turn_of: TurnOf, answers: Iterator[Any]) -> Turn:
     """Returns a turn that computes nothing: its functions return the existing results, one after
     the other. If no more results exist, these functions raise ``_Asked``.
     """

@@ -49,20 +49,20 @@ class _Transposition(NamedTuple):
     order: tuple[int, ...]
 
 
-def rewritten(function: Callable[..., Any]) -> Callable[..., Any]:
+def with_fast_convolutions(function: Callable[..., Any]) -> Callable[..., Any]:
     """Returns a function with the same result as ``function``, but with faster convolutions and
     poolings.
     """
 
     def call(*inputs: Any) -> Any:
         traced, result = jax.make_jaxpr(function, return_shape=True)(*inputs)
-        found = _computed(traced.jaxpr, traced.consts, jax.tree.leaves(inputs))
+        found = _run_program(traced.jaxpr, traced.consts, jax.tree.leaves(inputs))
         return jax.tree.unflatten(jax.tree.structure(result), map(_plain, found))
 
     return call
 
 
-def _computed(program: Jaxpr, constants: Sequence[Any], inputs: Sequence[Any]) -> list[Any]:
+def _run_program(program: Jaxpr, constants: Sequence[Any], inputs: Sequence[Any]) -> list[Any]:
     """Run the program, operation by operation. Returns the program's results."""
     values = dict(zip([*program.constvars, *program.invars], [*constants, *inputs], strict=True))
 
@@ -79,7 +79,7 @@ def _result(program: Any, operation: Any, inputs: list[Any]) -> Sequence[Any]:
     how = operation.params
     name = operation.primitive.name
     if name in ("jit", "pjit"):
-        return _computed(how["jaxpr"].jaxpr, how["jaxpr"].consts, inputs)
+        return _run_program(how["jaxpr"].jaxpr, how["jaxpr"].consts, inputs)
     if name == "conv_general_dilated" and _is_known(operation):
         return [_convolution(inputs[0], _plain(inputs[1]), how)]
     if name in ("reduce_window_max", "reduce_window_sum") and _is_pooling(operation):
@@ -91,10 +91,10 @@ def _result(program: Any, operation: Any, inputs: list[Any]) -> Sequence[Any]:
             return found
     if name == "scan":
         operation = operation.replace(params=how | {"jaxpr": _body(how["jaxpr"])})
-    return _alone(program, operation)(*map(_plain, inputs))
+    return _operation_function(program, operation)(*map(_plain, inputs))
 
 
-def _alone(program: Any, operation: Any) -> Callable[..., Sequence[Any]]:
+def _operation_function(program: Any, operation: Any) -> Callable[..., Sequence[Any]]:
     """Returns a function that carries out only this operation."""
 
     def run(*inputs: Any) -> Sequence[Any]:
@@ -111,7 +111,7 @@ def _alone(program: Any, operation: Any) -> Callable[..., Sequence[Any]]:
 
 def _body(of_loop: ClosedJaxpr) -> ClosedJaxpr:
     def body(*inputs: Any) -> list[Any]:
-        return [*map(_plain, _computed(of_loop.jaxpr, of_loop.consts, inputs))]
+        return [*map(_plain, _run_program(of_loop.jaxpr, of_loop.consts, inputs))]
 
     return jax.make_jaxpr(body)(*of_loop.in_avals)
 
@@ -126,7 +126,7 @@ def _plain(x: Any) -> Any:
     return jnp.transpose(x.array, [x.order.index(axis) for axis in range(len(x.order))])
 
 
-def _turned(x: Any, order: Sequence[int]) -> Any:
+def _transpose_to(x: Any, order: Sequence[int]) -> Any:
     """Returns the array with this order of axes."""
     if isinstance(x, _Transposition) and x.order == tuple(order):
         return x.array
@@ -147,13 +147,13 @@ def _in_order(
     if any(v.aval.ndim not in (0, len(order)) for v in operation.invars):
         return None
     arrays = [
-        _turned(x, order) if v.aval.ndim else x
+        _transpose_to(x, order) if v.aval.ndim else x
         for v, x in zip(operation.invars, inputs, strict=True)
     ]
     if name in _BY_VALUE:
         return [_Transposition(operation.primitive.bind(*arrays, **how), order)]
     if name == "custom_jvp_call" and _is_activation(operation):
-        found = _activation(_alone(program, operation), operation, order)(*arrays)
+        found = _activation(_operation_function(program, operation), operation, order)(*arrays)
         return [_Transposition(found, order)]
     if name in _REDUCING:
         axes = tuple(sorted(order.index(axis) for axis in how["axes"]))
@@ -231,8 +231,8 @@ def _activation(
 
     def computed(program: ClosedJaxpr, arrays: Sequence[Any]) -> list[Any]:
         values = [_Transposition(a, order) if a.ndim else a for a in arrays]
-        found = _computed(program.jaxpr, program.consts, values)
-        return [_turned(value, order) for value in found]
+        found = _run_program(program.jaxpr, program.consts, values)
+        return [_transpose_to(value, order) for value in found]
 
     @jax.custom_jvp
     def activation(*arrays: Any) -> Any:
@@ -278,7 +278,7 @@ def _convolution(x: Any, kernel: Any, how: dict[str, Any]) -> _Transposition:
         rows = places[:-1][:1]
         return (*rows, channels, *places[len(rows) :], examples)
 
-    x = _turned(x, order(numbers.lhs_spec))
+    x = _transpose_to(x, order(numbers.lhs_spec))
     kernel = jnp.transpose(kernel, (*numbers.rhs_spec[2:], *numbers.rhs_spec[1::-1]))
     edges = [
         (low, high, step - 1)
@@ -309,9 +309,11 @@ def _pooling(x: Any, how: dict[str, Any], greatest: bool) -> _Transposition:
     order = x.order if isinstance(x, _Transposition) else tuple(range(x.ndim))
     names = ("window_dimensions", "window_strides", "padding")
     window, strides, edges = ([how[name][axis] for axis in order] for name in names)
-    x = _turned(x, order)
+    x = _transpose_to(x, order)
     over = jnp.asarray(-jnp.inf if greatest else 0, x.dtype)
     x = lax.pad(x, over, [(*edge, 0) for edge in edges])
     if greatest:
-        return _Transposition(cpu_convolutions.greatest(x, window, strides), order)
-    return _Transposition(reduce(jnp.add, cpu_convolutions.parts(x, window, strides)), order)
+        return _Transposition(cpu_convolutions.max_pool(x, window, strides), order)
+    return _Transposition(
+        reduce(jnp.add, cpu_convolutions.window_slices(x, window, strides)), order
+    )

@@ -35,18 +35,18 @@ def convolution(
     two places in a window.
     """
     if groups > 1 and groups == x.shape[1]:
-        return _by_channel(x, kernel, strides, steps)
+        return _convolve_depthwise(x, kernel, strides, steps)
     if groups == 1:
-        return _of_all_channels(x, kernel, strides, steps, precision)
+        return _convolve_dense(x, kernel, strides, steps, precision)
     # One program for all groups: some models have 32, which would take long to compile singly.
-    of_group = partial(_of_all_channels, strides=strides, steps=steps, precision=precision)
+    of_group = partial(_convolve_dense, strides=strides, steps=steps, precision=precision)
     x = x.reshape(x.shape[0], groups, -1, *x.shape[2:])
     kernel = kernel.reshape(*kernel.shape[:-1], groups, -1)
     found = jax.vmap(of_group, (1, -2), 1)(x, kernel)
     return found.reshape(found.shape[0], -1, *found.shape[3:])
 
 
-def _of_all_channels(
+def _convolve_dense(
     x: Any, kernel: Any, strides: Sequence[int], steps: Sequence[int], precision: Any
 ) -> Any:
     """Multiply all windows that begin in the same row by the kernel, row by row. The values of such
@@ -61,7 +61,7 @@ def _of_all_channels(
         """Returns an array with all columns of each window, but only one of its rows."""
         window = (1, 1, *columns, 1)
         distances = (1, 1, *strides[1:], 1)
-        return jnp.stack(parts(x, window, distances, (1, 1, *steps[1:], 1)), 1)
+        return jnp.stack(window_slices(x, window, distances, (1, 1, *steps[1:], 1)), 1)
 
     size = jax.eval_shape(beside, x).shape[3:]
     places = math.prod(size)
@@ -111,7 +111,7 @@ def _of_all_channels(
     return convolved(x, kernel)
 
 
-def _by_channel(x: Any, kernel: Any, strides: Sequence[int], steps: Sequence[int]) -> Any:
+def _convolve_depthwise(x: Any, kernel: Any, strides: Sequence[int], steps: Sequence[int]) -> Any:
     """Convolve each channel separately. If there are more filters than channels, convolve each
     channel several times.
 
@@ -128,7 +128,7 @@ def _by_channel(x: Any, kernel: Any, strides: Sequence[int], steps: Sequence[int
 
     def weighted(x: Any, weights: Any, strides: Sequence[int]) -> Any:
         shape = (-1, *[1] * (x.ndim - 2))
-        pairs = zip(parts(x, window, strides, steps), weights, strict=True)
+        pairs = zip(window_slices(x, window, strides, steps), weights, strict=True)
         return sum(part * w.reshape(shape) for part, w in pairs)
 
     @jax.custom_vjp
@@ -138,7 +138,7 @@ def _by_channel(x: Any, kernel: Any, strides: Sequence[int], steps: Sequence[int
     def backward(known: Any, gradient: Any) -> Any:
         x, weights = known
         of_weights = []
-        for part in parts(x, window, strides, steps):
+        for part in window_slices(x, window, strides, steps):
             product = part * gradient
             for _ in range(x.ndim - 2):  # separate sums for each axis are faster
                 product = product.sum(-1)
@@ -154,7 +154,7 @@ def _by_channel(x: Any, kernel: Any, strides: Sequence[int], steps: Sequence[int
     return convolved(jnp.repeat(x, filters // x.shape[1], 1), kernel.reshape(-1, filters))
 
 
-def greatest(x: Any, window: Sequence[int], strides: Sequence[int]) -> Any:
+def max_pool(x: Any, window: Sequence[int], strides: Sequence[int]) -> Any:
     """Returns the greatest value of each window. If several values are equally large, the first one
     gets the gradient.
 
@@ -168,7 +168,7 @@ def greatest(x: Any, window: Sequence[int], strides: Sequence[int]) -> Any:
     def forward(x: Any) -> Any:
         def of_row(_: None, row: Any) -> tuple[None, Any]:
             taken = lax.dynamic_slice_in_dim(x, row, height)
-            found, *others = parts(taken, window, strides)
+            found, *others = window_slices(taken, window, strides)
             place = jnp.zeros(found.shape, jnp.int32)
             for i, part in enumerate(others, 1):
                 place = jnp.where(part > found, i, place)
@@ -208,7 +208,7 @@ def _spread(
     if tuple(window) == tuple(strides):
         return _into_tiles(place, values, window, shape)
     like = array_of(tuple(shape), values.dtype)
-    back = jax.linear_transpose(lambda x: parts(x, window, strides), like)
+    back = jax.linear_transpose(lambda x: window_slices(x, window, strides), like)
     (found,) = back([jnp.where(place == i, values, 0) for i in range(math.prod(window))])
     return found
 
@@ -225,7 +225,7 @@ def _into_tiles(place: Any, values: Any, window: Sequence[int], shape: Sequence[
     return lax.pad(found.reshape(sizes), jnp.zeros((), found.dtype), rest)
 
 
-def parts(
+def window_slices(
     x: Any, window: Sequence[int], strides: Sequence[int], steps: Sequence[int] | None = None
 ) -> list[Any]:
     """Returns one array for each place in the window, in the order of the kernel. The array has

@@ -9,7 +9,7 @@ import jax
 
 from fluffle.schemas import Experiment
 from fluffle.schemas.tables.algorithms import may_read_extras
-from fluffle.worker.checks.data_warnings import doubt
+from fluffle.worker.checks.data_warnings import warn_about_data
 from fluffle.worker.checks.labels import (
     check_arrays,
     check_labels,
@@ -23,7 +23,7 @@ from fluffle.worker.checks.missing_values import check_numbers
 from fluffle.worker.data.nested_arrays import targets_or_none
 from fluffle.worker.engines.jax.trainer import JaxTrainer
 from fluffle.worker.engines.keras_targets import check_needs_no_targets
-from fluffle.worker.engines.keras_warnings import advise
+from fluffle.worker.engines.keras_warnings import warn_about_model
 from fluffle.worker.tasks.keras.losses import compile_model, metrics_over_all
 from fluffle.worker.tasks.registry import users_code
 from fluffle.worker.tasks.task import Task, examples_of
@@ -36,7 +36,7 @@ def check(task: Task, experiment: Experiment, trainer: JaxTrainer) -> None:
     """Try a task on the JAX engine. Raises: UserError; errors of the task."""
     model = new_model(task)
     over_all = metrics_over_all(task, model)
-    advise(task, model, experiment)
+    warn_about_model(task, model, experiment)
     check_last_layer(model)
     for part in ("dataset", "test"):
         examples = examples_of(task, part)
@@ -52,7 +52,7 @@ def check(task: Task, experiment: Experiment, trainer: JaxTrainer) -> None:
             check_numbers(task, model, part, _loss_and_gradients)
     with users_code(task):
         if log.isEnabledFor(logging.WARNING):  # a sweep warns only once
-            doubt(task, model)
+            warn_about_data(task, model)
         tried = try_metrics(task, model, over_all)
     needs_extras = may_read_extras(experiment.aggregation.strategy, experiment.training)
     if experiment.task.clients and not needs_extras:  # a trace would lack them

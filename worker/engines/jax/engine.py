@@ -12,7 +12,7 @@ from fluffle.worker.engines.interface import IMPORTING
 from fluffle.worker.engines.jax.lane_batching import BundlingTrainer
 from fluffle.worker.engines.keras_engine import KerasEngine
 from fluffle.worker.engines.nvidia_driver import OLDEST_DRIVERS
-from fluffle.worker.engines.plan_cache import PerPlan
+from fluffle.worker.engines.plan_cache import PlanCache
 from fluffle.worker.tasks.registry import load_task, users_code
 from fluffle.worker.tasks.task import Task
 from fluffle.worker.training.interface import LocalTrainer
@@ -34,8 +34,8 @@ class JaxEngine(KerasEngine):
     def __init__(self) -> None:
         #: If a notebook cell was changed after a run, the next run can have an equal plan, but
         #: another task. Therefore, a trainer is used again only for the same task object.
-        self._trainer = PerPlan(_new_trainer)
-        self._for_slots = PerPlan(self._new_bundling_trainer)
+        self._trainer = PlanCache(_new_trainer)
+        self._for_slots = PlanCache(self._new_bundling_trainer)
 
     def configure(self) -> None:
         one_core = "--xla_cpu_multi_thread_eigen=false"

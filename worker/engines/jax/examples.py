@@ -15,9 +15,9 @@ import jax.numpy as jnp
 import numpy as np
 
 from fluffle.base.sizes import human_bytes
-from fluffle.worker.data.nested_arrays import count_of, mapped
+from fluffle.worker.data.nested_arrays import count_examples, map_structure
 from fluffle.worker.engines.gpu_budget import Reservation, reserve
-from fluffle.worker.engines.jax.step_layout import Layout
+from fluffle.worker.engines.jax.step_layout import StepLayout
 from fluffle.worker.tasks.keras.sample_weights import weights_of
 from fluffle.worker.tasks.task import Task, examples_of
 from fluffle.worker.training.keras.building import BUILDING
@@ -28,7 +28,7 @@ _log = logging.getLogger(__name__)
 Data = tuple[Any, Any, Any]
 
 
-class Examples:
+class JaxExamples:
     """The examples of ``dataset()`` and the task's other methods. All threads share them."""
 
     def __init__(self, task: Task, room: int | None) -> None:
@@ -44,9 +44,9 @@ class Examples:
         """Returns all examples of this method of the task."""
         examples = examples_of(self._task, part)
         weights = weights_of(self._task, examples) if part == "dataset" else None
-        return mapped(np.asarray, examples.x), mapped(np.asarray, examples.y), weights
+        return map_structure(np.asarray, examples.x), map_structure(np.asarray, examples.y), weights
 
-    def used_by(self, layout: Layout, part: str, trains: bool) -> tuple[Layout, Data]:
+    def used_by(self, layout: StepLayout, part: str, trains: bool) -> tuple[StepLayout, Data]:
         """Returns a program's last inputs: the layout, and the examples to which it refers.
 
         trains: False for an evaluation, whose layout has no axis of lanes.
@@ -90,13 +90,13 @@ class Examples:
         return Reservation() if fits else None
 
 
-def _only_used(layout: Layout, data: Data) -> tuple[Layout, Data]:
+def _only_used(layout: StepLayout, data: Data) -> tuple[StepLayout, Data]:
     """Returns a copy of the examples that the layout uses, and the same layout for this copy."""
     used = np.union1d(layout.indices, layout.rest)
     # Every epoch uses the same examples. Their number must follow from the shape of the layout,
     # because a program is compiled anew for each number.
     *lanes, _, rows, batch_size = layout.indices.shape
     places = math.prod(lanes) * (rows * batch_size + layout.rest.shape[-1])
-    chosen = np.resize(used, min(places, count_of(data[1])))
+    chosen = np.resize(used, min(places, count_examples(data[1])))
     indices, rest = (used.searchsorted(a).astype(np.int32) for a in (layout.indices, layout.rest))
-    return Layout(indices, layout.counts, rest), jax.tree.map(lambda array: array[chosen], data)
+    return StepLayout(indices, layout.counts, rest), jax.tree.map(lambda array: array[chosen], data)

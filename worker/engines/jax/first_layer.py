@@ -21,7 +21,7 @@ import jax
 import jax.numpy as jnp
 from jax.extend.core import Jaxpr, Literal
 
-from fluffle.worker.engines.jax.convolution_rewrite import rewritten
+from fluffle.worker.engines.jax.convolution_rewrite import with_fast_convolutions
 from fluffle.worker.engines.jax.step_layout import Shape
 
 C = TypeVar("C")
@@ -41,7 +41,7 @@ _LARGE = 10_000
 _MAX_EXAMPLES = 64
 
 
-class Row(NamedTuple):
+class StepBlock(NamedTuple):
     """The inputs of several training steps. The first axis of each array counts the steps."""
 
     indices: Any
@@ -76,7 +76,12 @@ class FirstLayer:
     loss: Loss
 
     def train(
-        self, carry: Carry, rows: Row, shape: Shape, batch_of: Callable[..., Any], measured: Any
+        self,
+        carry: Carry,
+        rows: StepBlock,
+        shape: Shape,
+        batch_of: Callable[..., Any],
+        measured: Any,
     ) -> Carry:
         """Run plain SGD in blocks of steps.
 
@@ -85,9 +90,9 @@ class FirstLayer:
         measured: whether the metrics and the loss include these steps.
         """
         steps = steps_of_block(shape)
-        blocks = Row(*(a.reshape(-1, steps, *a.shape[1:]) for a in rows))
+        blocks = StepBlock(*(a.reshape(-1, steps, *a.shape[1:]) for a in rows))
 
-        def block(carry: Carry, rows: Row) -> Carry:
+        def block(carry: Carry, rows: StepBlock) -> Carry:
             kernel, others = _without(carry.weights, self.kernel)
             inputs = jax.vmap(lambda *row: self.inputs(batch_of(*row)))(rows.indices, rows.counts)
             _, examples, _ = inputs.shape
@@ -120,11 +125,11 @@ class FirstLayer:
 
             starts = jnp.arange(0, steps * examples, examples)
             held = carry._replace(weights=others), jnp.zeros((len(inputs), kernel.shape[1]))
-            carry, moved = repeated(step, held, (rows, *by_step, starts))
+            carry, moved = scan_rows(step, held, (rows, *by_step, starts))
             kernel = kernel + turned @ moved
             return carry._replace(weights=_with(carry.weights, self.kernel, kernel))
 
-        return repeated(block, carry, blocks)
+        return scan_rows(block, carry, blocks)
 
 
 def steps_of_block(shape: Shape) -> int:
@@ -153,12 +158,14 @@ def first_layer(
     large = [w.size >= _LARGE * shape.batch_size for w in weights]
     if not any(large) or steps_of_block(shape) == 1:
         return None
-    traced, result = jax.make_jaxpr(rewritten(loss), return_shape=True)(weights, state, batch)
+    traced, result = jax.make_jaxpr(with_fast_convolutions(loss), return_shape=True)(
+        weights, state, batch
+    )
     program = traced.jaxpr
     cut = len(traced.jaxpr.invars) - len(jax.tree.leaves(batch))
     changing = {*program.invars[:cut]}
     found = (
-        (position, product, *_leading_to(program, product.invars[0]))
+        (position, product, *_dependencies(program, product.invars[0]))
         for position, kernel in enumerate(program.invars[: len(weights)])
         if large[position] and (product := _only_product(program, kernel)) is not None
     )
@@ -173,13 +180,15 @@ def first_layer(
     )
 
     def of_outputs(*taken: Any) -> Any:
-        made = _called(after, traced.consts, taken)
+        made = _run_program(after, traced.consts, taken)
         return jax.tree.unflatten(jax.tree.structure(result), made)
 
-    return FirstLayer(position, lambda batch: _called(inputs, traced.consts, batch)[0], of_outputs)
+    return FirstLayer(
+        position, lambda batch: _run_program(inputs, traced.consts, batch)[0], of_outputs
+    )
 
 
-def _called(program: Jaxpr, constants: list[Any], inputs: Any) -> list[Any]:
+def _run_program(program: Jaxpr, constants: list[Any], inputs: Any) -> list[Any]:
     found: list[Any] = jax.core.eval_jaxpr(program, constants, *jax.tree.leaves(inputs))
     return found
 
@@ -201,7 +210,7 @@ def _only_product(program: Jaxpr, kernel: Any) -> Any:
     return user if is_product else None
 
 
-def _leading_to(program: Jaxpr, value: Any) -> tuple[list[Any], set[Any]]:
+def _dependencies(program: Jaxpr, value: Any) -> tuple[list[Any], set[Any]]:
     """Returns the operations that a value needs, directly or indirectly."""
     needed = {value}
     operations = []
@@ -212,7 +221,7 @@ def _leading_to(program: Jaxpr, value: Any) -> tuple[list[Any], set[Any]]:
     return operations[::-1], needed
 
 
-def repeated(step: Callable[[C, Any], C], carry: C, rows: Any, taken: Any = None) -> C:
+def scan_rows(step: Callable[[C, Any], C], carry: C, rows: Any, taken: Any = None) -> C:
     """Run ``step(carry, row)`` for each row; returns the last ``carry``.
 
     In a loop, each lane needs its own copy of the initial values. So a single row is run without a

@@ -20,17 +20,17 @@ import keras
 import numpy as np
 
 from fluffle.schemas.tables.training import TrainingTable
-from fluffle.worker.data.nested_arrays import mapped, targets_or_none
-from fluffle.worker.engines.jax.convolution_rewrite import rewritten
-from fluffle.worker.engines.jax.first_layer import Carry, Row, first_layer, repeated
-from fluffle.worker.engines.jax.step_layout import Layout, Shape
-from fluffle.worker.engines.jax.support_checks import convolves_on_cpu, steps_plainly
+from fluffle.worker.data.nested_arrays import map_structure, targets_or_none
+from fluffle.worker.engines.jax.convolution_rewrite import with_fast_convolutions
+from fluffle.worker.engines.jax.first_layer import Carry, StepBlock, first_layer, scan_rows
+from fluffle.worker.engines.jax.step_layout import Shape, StepLayout
+from fluffle.worker.engines.jax.support_checks import convolves_on_cpu, is_plain_sgd
 from fluffle.worker.keras_internals import clear_losses, learning_rate_of
-from fluffle.worker.tasks.keras.sample_weights import along
+from fluffle.worker.tasks.keras.sample_weights import broadcast_weights
 from fluffle.worker.training.algorithms.base import Algorithm, Batch, Context
 from fluffle.worker.training.algorithms.registry import algorithms_code, algorithms_loss
 from fluffle.worker.training.keras.micro_batches import divisor_of
-from fluffle.worker.training.keras.optimizers import build, of_keras
+from fluffle.worker.training.keras.optimizers import build, make_keras_optimizer
 from fluffle.worker.training.phases import Stage
 
 C = TypeVar("C")
@@ -51,7 +51,7 @@ class StepExamples(NamedTuple):
 
 class Program:
     """The training, gradient and evaluation of one Keras model as functions for JAX, which
-    compiles them. In these functions, ``layout`` is a ``Layout``, and ``data`` are the examples
+    compiles them. In these functions, ``layout`` is a ``StepLayout``, and ``data`` are the examples
     (x, y, their weights or None), which all lanes share.
     """
 
@@ -76,12 +76,12 @@ class Program:
         self._algorithm = algorithm
         self._stages = stages
         self._micro = table.micro_batch_size
-        self._optimizer = optimizer = of_keras(table)
+        self._optimizer = optimizer = make_keras_optimizer(table)
         #: For each of the optimizer's variables that starts as a copy of a parameter, the position
         #: of this parameter.
         self._copies = build(optimizer, self._parameters)
         self._alone = convolves_on_cpu(model)
-        self._plain = steps_plainly(table, algorithm, model)
+        self._plain = is_plain_sgd(table, algorithm, model)
         self._metrics = list(model.metrics_variables)
         model.reset_metrics()
         self._zero = [jnp.asarray(v.value) for v in self._metrics]
@@ -105,7 +105,7 @@ class Program:
             base: Values,
             others: Values,
             slots: Values,
-            layout: Layout,
+            layout: StepLayout,
             rates: Any,
             given: Mapping[str, Values],
             data: Any,
@@ -120,14 +120,16 @@ class Program:
                 layout, rates, measured = xs
                 step = partial(self._step, stage, (base, given), measured)
 
-                def row(carry: Carry, xs: Row) -> Carry:
+                def row(carry: Carry, xs: StepBlock) -> Carry:
                     indices, count, rate = xs
                     return step(carry, _row(shape, data, indices, count), rate)
 
                 if shape.rows:
-                    rows = Row(layout.indices, layout.counts, rates[: shape.rows])
+                    rows = StepBlock(layout.indices, layout.counts, rates[: shape.rows])
                     found = self._in_blocks(shape, data, measured, carry, rows)
-                    carry = found or repeated(row, carry, rows, _filled(shape, layout.counts))
+                    carry = found or scan_rows(
+                        row, carry, rows, _filled_row_count(shape, layout.counts)
+                    )
                 if shape.rest:
                     rest = StepExamples(data, layout.rest, None, shape.rest)
                     after = step(carry, rest, rates[-1])
@@ -144,9 +146,9 @@ class Program:
                 mine = xs if end - start == shape.epochs else jax.tree.map(itemgetter(part), xs)
                 before = carry
                 start = end
-                carry = repeated(partial(epoch, stage=stage), carry, mine)
-                carry = self._held(stage, before, carry)
-            weights = self._finished(carry.weights, carry.slots)
+                carry = scan_rows(partial(epoch, stage=stage), carry, mine)
+                carry = self._restore_frozen(stage, before, carry)
+            weights = self._final_weights(carry.weights, carry.slots)
             found = self._results(carry.metrics, carry.loss / _examples(shape, layout))
             return weights, carry.others, carry.slots if slots else [], found
 
@@ -160,7 +162,7 @@ class Program:
         The other inputs have an axis of lanes.
         """
 
-        def one(weights: Values, others: Values, layout: Layout, data: Any) -> Any:
+        def one(weights: Values, others: Values, layout: StepLayout, data: Any) -> Any:
             def step(carry: Any, taken: StepExamples) -> Any:
                 others, sums = carry
                 (_, (others, _)), gradients = self._gradients(weights, others, self._zero, taken)
@@ -195,7 +197,7 @@ class Program:
     def evaluation(self, shape: Shape) -> Callable[..., Any]:
         """Returns a function of (weights, others, layout, data) that returns the metrics."""
 
-        def measure(weights: Values, others: Values, layout: Layout, data: Any) -> Any:
+        def measure(weights: Values, others: Values, layout: StepLayout, data: Any) -> Any:
             def step(carry: Any, taken: StepExamples) -> Any:
                 metrics, total = carry
                 loss, (_, metrics) = self._forward(weights, others, metrics, taken, training=False)
@@ -208,7 +210,7 @@ class Program:
         return jax.jit(measure)
 
     def _in_blocks(
-        self, shape: Shape, data: Any, measured: Any, carry: Carry, rows: Row
+        self, shape: Shape, data: Any, measured: Any, carry: Carry, rows: StepBlock
     ) -> Carry | None:
         """Run the steps of an epoch in blocks, with ``first_layer``. Returns the new carry, or None
         if the model has no suitable first layer.
@@ -225,7 +227,7 @@ class Program:
         layer = first_layer(loss, carry.weights, (carry.others, carry.metrics), first, shape)
         return None if layer is None else layer.train(carry, rows, shape, batch_of, measured)
 
-    def _held(self, stage: Stage, before: Carry, after: Carry) -> Carry:
+    def _restore_frozen(self, stage: Stage, before: Carry, after: Carry) -> Carry:
         """Returns the values in ``after``. But if this stage does not train a weight, the weight
         keeps its value from ``before``. Statistics always change.
         """
@@ -238,7 +240,7 @@ class Program:
         others = [old if i in stage.still else new for i, (old, new) in pairs]
         return after._replace(weights=weights, others=others)
 
-    def _finished(self, weights: Values, slots: Sequence[Any]) -> Values:
+    def _final_weights(self, weights: Values, slots: Sequence[Any]) -> Values:
         """Returns the weights at the end of a training. If the optimizer uses EMA, returns the
         averaged weights.
         """
@@ -312,7 +314,7 @@ class Program:
         """Returns the result of ``_loss``, in the form that is fastest on this device."""
         loss: Callable[..., Any] = partial(self._loss, training)
         if jax.default_backend() == "cpu":
-            loss = rewritten(loss)
+            loss = with_fast_convolutions(loss)
         return loss(asked, *inputs)
 
     def _loss(
@@ -331,7 +333,7 @@ class Program:
         task's loss is used.
         """
         (x, y, weight), indices, mask, count = taken
-        x, y = (mapped(lambda array: array[indices], part) for part in (x, y))
+        x, y = (map_structure(lambda array: array[indices], part) for part in (x, y))
         of_loss = weight[indices] if training and weight is not None else None
         if mask is not None:
             # Keras divides the loss by the number of all examples, including masked examples. So
@@ -379,11 +381,11 @@ class Program:
         def loss_of(batch: Batch, predicted: Any) -> Any:
             x, y, weight = batch
             y = targets_or_none(y)
-            of_steps = along(weight, predicted)
+            of_steps = broadcast_weights(weight, predicted)
             loss = self._model.compute_loss(x, y, predicted, of_steps, training=training)
             if divisors:
                 divisors[0] = divisor_of(self._model, y, predicted, of_steps)
-            self._model.compute_metrics(x, y, predicted, along(counts, predicted))
+            self._model.compute_metrics(x, y, predicted, broadcast_weights(counts, predicted))
             return loss
 
         return Context(
@@ -408,20 +410,20 @@ def _row(shape: Shape, data: Any, indices: Any, count: Any) -> StepExamples:
     return StepExamples(data, indices, mask, count)
 
 
-def _filled(shape: Shape, counts: Any) -> Any:
+def _filled_row_count(shape: Shape, counts: Any) -> Any:
     """If rows without examples are skipped, returns the number of rows with examples. Otherwise,
     returns None.
     """
     return (counts > 0).sum() if shape.skips else None
 
 
-def _examples(shape: Shape, layout: Layout) -> Any:
+def _examples(shape: Shape, layout: StepLayout) -> Any:
     """Returns the number of examples in the last epoch."""
     return layout.counts[-1].sum() + (0 if shape.ends_early else shape.rest)
 
 
 def _over_rows(
-    shape: Shape, step: Callable[[C, StepExamples], C], carry: C, layout: Layout, data: Any
+    shape: Shape, step: Callable[[C, StepExamples], C], carry: C, layout: StepLayout, data: Any
 ) -> C:
     """Run ``step`` for the batches of one epoch; returns the last carry."""
 
@@ -430,7 +432,7 @@ def _over_rows(
 
     counts = layout.counts[0]
     if shape.rows:
-        carry = repeated(row, carry, (layout.indices[0], counts), _filled(shape, counts))
+        carry = scan_rows(row, carry, (layout.indices[0], counts), _filled_row_count(shape, counts))
     if shape.rest:
         carry = step(carry, StepExamples(data, layout.rest[0], None, shape.rest))
     return carry

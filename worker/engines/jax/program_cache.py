@@ -11,7 +11,7 @@ from fluffle.worker.engines.jax.step_layout import Shape
 from fluffle.worker.training.keras.building import BUILDING
 
 
-class Programs:
+class ProgramCache:
     """The compiled programs of a JAX trainer. All threads of the trainer share this object."""
 
     def __init__(self, make: Callable[[], Program]) -> None:

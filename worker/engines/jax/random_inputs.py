@@ -12,11 +12,18 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fluffle.schemas.tables.training import TrainingTable
-from fluffle.worker.engines.jax.step_layout import Indices, Layout, Shape, layout, orders, shape_of
-from fluffle.worker.training.seeds import Purpose, Streams
+from fluffle.worker.engines.jax.step_layout import (
+    Indices,
+    Shape,
+    StepLayout,
+    epoch_orders,
+    layout,
+    shape_of,
+)
+from fluffle.worker.training.seeds import Purpose, RandomStreams
 
 
-class Drawing:
+class RandomInputs:
     """Makes the random inputs of trainings: the order of the examples, and the seeds. The first
     axis of all these arrays counts the lanes.
     """
@@ -46,8 +53,12 @@ class Drawing:
         return shape._replace(skips=True, ends_early=True) if steps % batches else shape
 
     def orders(
-        self, streams: Sequence[Streams], mine: Sequence[Indices], shape: Shape, purpose: Purpose
-    ) -> tuple[Layout, list[Any]]:
+        self,
+        streams: Sequence[RandomStreams],
+        mine: Sequence[Indices],
+        shape: Shape,
+        purpose: Purpose,
+    ) -> tuple[StepLayout, list[Any]]:
         """Returns each client's examples in a new order for each epoch, and the generators'
         seeds.
         """
@@ -55,7 +66,7 @@ class Drawing:
         high, low = drawn[:, 0].astype(np.uint32).astype(np.uint64).T
         seeds = (high << np.uint64(32)) | low
         if self._whole is not None:  # leave out random examples beyond whole batches
-            chosen = orders(~seeds, np.array([len(one) for one in mine]), 1)[:, 0]
+            chosen = epoch_orders(~seeds, np.array([len(one) for one in mine]), 1)[:, 0]
             mine = [
                 one[order[: len(one) - len(one) % self._whole]]
                 for one, order in zip(mine, chosen, strict=True)
@@ -63,8 +74,8 @@ class Drawing:
         return layout(mine, shape, seeds), self._as_generators(drawn[:, 1:])
 
     def as_they_are(
-        self, streams: Sequence[Streams], mine: Sequence[Indices], shape: Shape
-    ) -> tuple[Layout, list[Any]]:
+        self, streams: Sequence[RandomStreams], mine: Sequence[Indices], shape: Shape
+    ) -> tuple[StepLayout, list[Any]]:
         """Returns the inputs for a gradient over all of a client's examples. The examples are not
         shuffled, because their order does not affect this gradient.
         """
@@ -76,7 +87,7 @@ class Drawing:
     def _as_generators(self, seeds: NDArray[np.int64]) -> list[Any]:
         return [seeds[:, i].astype(np.uint32).astype(d) for i, d in enumerate(self._seed_dtypes)]
 
-    def rates(self, version: int, shape: Shape, mine: Layout) -> NDArray[np.float32]:
+    def rates(self, version: int, shape: Shape, mine: StepLayout) -> NDArray[np.float32]:
         """Returns the learning rate of each step, shape (lanes, epochs, steps of an epoch)."""
         table = self._table
         steps = shape.rows + (1 if shape.rest else 0)

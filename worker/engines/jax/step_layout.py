@@ -38,7 +38,7 @@ class Shape(NamedTuple):
     ends_early: bool = False
 
 
-class Layout(NamedTuple):
+class StepLayout(NamedTuple):
     """For each of several trainings: which examples each step uses. The first axis of each array
     counts the trainings.
     """
@@ -60,11 +60,11 @@ def shape_of(examples: int, epochs: int, batch_size: int, padded: bool) -> Shape
     padded: whether a short batch may be filled up with masked examples.
     """
     if padded and examples < batch_size:  # batch_size may be far larger than the client's data
-        size = rounded(examples)
+        size = round_up_steps(examples)
         return Shape(epochs, 1, size, 0, masked=size > examples, skips=False)
     full, rest = divmod(examples, batch_size)
     steps = full + (1 if padded and rest else 0)
-    rows = rounded(steps)
+    rows = round_up_steps(steps)
     return Shape(
         epochs,
         rows,
@@ -75,7 +75,7 @@ def shape_of(examples: int, epochs: int, batch_size: int, padded: bool) -> Shape
     )
 
 
-def rounded(steps: int) -> int:
+def round_up_steps(steps: int) -> int:
     """Returns the number of steps for which a program is compiled: the smallest of 1, 2, 3, 4, 6,
     8, 12, 16, … that is enough. Therefore, clients of many sizes need only a few programs, and at
     most a third of a program's steps is empty.
@@ -88,7 +88,7 @@ def rounded(steps: int) -> int:
 
 def layout(
     examples: Sequence[Indices], shape: Shape, seeds: NDArray[np.uint64] | None = None
-) -> Layout:
+) -> StepLayout:
     """Returns which examples each step of these trainings uses. All trainings have the same
     shape.
 
@@ -108,18 +108,18 @@ def layout(
     if seeds is None:
         mine = np.broadcast_to(mine, (trainings, shape.epochs, most))
     else:
-        mine = np.take_along_axis(mine, orders(seeds, sizes, shape.epochs), -1)
+        mine = np.take_along_axis(mine, epoch_orders(seeds, sizes, shape.epochs), -1)
     rows[..., : most - shape.rest] = mine[..., shape.rest :]
     starts = np.arange(shape.rows) * shape.batch_size
     counts = np.clip(sizes[:, None] - shape.rest - starts, 0, shape.batch_size).astype(np.int32)
-    return Layout(
+    return StepLayout(
         rows.reshape(trainings, shape.epochs, shape.rows, shape.batch_size),
         np.broadcast_to(counts[:, None], (trainings, shape.epochs, shape.rows)),
         mine[..., : shape.rest],
     )
 
 
-def ended_early(whole: Layout, rows: Sequence[int]) -> Layout:
+def truncate_layout(whole: StepLayout, rows: Sequence[int]) -> StepLayout:
     """Returns the layout of trainings that use only so many rows of their last epoch."""
     counts = whole.counts.copy()
     for of_training, used in zip(counts, rows, strict=True):
@@ -127,7 +127,9 @@ def ended_early(whole: Layout, rows: Sequence[int]) -> Layout:
     return whole._replace(counts=counts)
 
 
-def orders(seeds: NDArray[np.uint64], sizes: NDArray[np.int64], epochs: int) -> NDArray[np.int64]:
+def epoch_orders(
+    seeds: NDArray[np.uint64], sizes: NDArray[np.int64], epochs: int
+) -> NDArray[np.int64]:
     """Returns the indices 0 … size - 1 of each training's examples, in a random order for each
     epoch. The result has the shape (trainings, epochs, largest size).
 

@@ -13,7 +13,7 @@ import keras
 
 from fluffle.schemas import Plan, UserError
 from fluffle.schemas.tables.training import TrainingTable
-from fluffle.worker.data.nested_arrays import mapped
+from fluffle.worker.data.nested_arrays import map_structure
 from fluffle.worker.keras_internals import layers_of
 from fluffle.worker.tasks.array_task import ArrayTask
 from fluffle.worker.tasks.keras.losses import ignores_class
@@ -21,7 +21,7 @@ from fluffle.worker.tasks.task import StreamedTask, Task, examples_of
 from fluffle.worker.training.algorithms.base import Algorithm
 from fluffle.worker.training.keras.building import BUILDING
 from fluffle.worker.training.keras.local_state import recurrent_states
-from fluffle.worker.training.keras.variables import has_own, tables_of
+from fluffle.worker.training.keras.variables import overrides_method, tables_of
 from fluffle.worker.type_aliases import Nested, Tensor
 
 _ENGINE = "training.engine = 'jax'"
@@ -63,7 +63,7 @@ def check_task(task: Task) -> None:
 
 def check_supported(model: keras.Model) -> None:
     """Check that the JAX engine trains this model correctly."""
-    own = next((m for m in ("train_step", "test_step") if has_own(model, m)), None)
+    own = next((m for m in ("train_step", "test_step") if overrides_method(model, m)), None)
     if own is not None:
         raise UserError(f"{_ENGINE} does not support a model with its own {own}: {_INSTEAD}")
     if model.dtype_policy.name == "mixed_float16":
@@ -131,7 +131,7 @@ def _convolves(model: keras.Model) -> bool:
     return any("Conv" in type(layer).__name__ for layer in layers_of(model))
 
 
-def steps_plainly(table: TrainingTable, algorithm: Algorithm, model: keras.Model) -> bool:
+def is_plain_sgd(table: TrainingTable, algorithm: Algorithm, model: keras.Model) -> bool:
     """Returns whether each step is plain SGD: w - rate x gradient of the task's loss."""
     own = type(algorithm)
     plain = Algorithm
@@ -155,7 +155,7 @@ def decides_alone(task: Task, model: keras.Model) -> bool:
     """
     if model.non_trainable_weights or recurrent_states(model):
         return False
-    if has_own(model, "compute_loss") or has_own(model, "compute_metrics"):
+    if overrides_method(model, "compute_loss") or overrides_method(model, "compute_metrics"):
         return False  # these may ignore the weights that hide the padding
     if len(getattr(model, "outputs", None) or (0,)) > 1:
         return False
@@ -181,7 +181,7 @@ def _adds_losses(task: Task, model: keras.Model) -> bool:
     penalties = sum(weight.regularizer is not None for weight in model.trainable_weights)
     for part in ("dataset", "test"):  # an evaluator may only have test examples
         with suppress(Exception), BUILDING:  # a training reports the errors of the task
-            x = mapped(lambda array: array[:2], examples_of(task, part).x)
+            x = map_structure(lambda array: array[:2], examples_of(task, part).x)
             return len(jax.eval_shape(losses, trained, others, x)) > penalties
     return True
 

@@ -23,20 +23,20 @@ import numpy as np
 from fluffle.schemas import Plan, Tensors, UserError
 from fluffle.schemas.tables.devices import DevicesTable
 from fluffle.schemas.tensors import group, named
-from fluffle.worker.data.nested_arrays import count_of, mapped, targets_or_none
-from fluffle.worker.engines.jax.algorithm_calls import Kind, called
-from fluffle.worker.engines.jax.examples import Examples
+from fluffle.worker.data.nested_arrays import count_examples, map_structure, targets_or_none
+from fluffle.worker.engines.jax.algorithm_calls import Kind, call_per_lane
+from fluffle.worker.engines.jax.examples import JaxExamples
 from fluffle.worker.engines.jax.program import Program
-from fluffle.worker.engines.jax.program_cache import Programs
-from fluffle.worker.engines.jax.random_inputs import Drawing
+from fluffle.worker.engines.jax.program_cache import ProgramCache
+from fluffle.worker.engines.jax.random_inputs import RandomInputs
 from fluffle.worker.engines.jax.step_layout import (
     Indices,
-    Layout,
     Shape,
-    ended_early,
+    StepLayout,
     layout,
-    rounded,
+    round_up_steps,
     shape_of,
+    truncate_layout,
 )
 from fluffle.worker.engines.jax.support_checks import (
     check_algorithm,
@@ -57,9 +57,9 @@ from fluffle.worker.training.keras.building import BUILDING, floats
 from fluffle.worker.training.keras.dataset_metrics import Predicted, outputs_of
 from fluffle.worker.training.keras.local_state import recurrent_states
 from fluffle.worker.training.keras.trainer import KerasTrainer
-from fluffle.worker.training.keras.variables import values_of
+from fluffle.worker.training.keras.variables import non_trainable_of
 from fluffle.worker.training.model_trainer import EVALUATION_BATCH
-from fluffle.worker.training.seeds import Purpose, Streams, optimizer_group
+from fluffle.worker.training.seeds import Purpose, RandomStreams, optimizer_group
 from fluffle.worker.type_aliases import Nested
 
 T = TypeVar("T")
@@ -74,7 +74,7 @@ class JaxTrainer(KerasTrainer):
     """
 
     def __init__(self, plan: Plan, room: int | None = None) -> None:
-        """room: as for ``Examples``.
+        """room: as for ``JaxExamples``.
 
         Raises: UserError if the JAX engine does not support the plan.
         """
@@ -82,7 +82,7 @@ class JaxTrainer(KerasTrainer):
         check_task(load_task(plan))
         super().__init__(plan)
         check_algorithm(plan, self._algorithm)
-        values = values_of(self._model)
+        values = non_trainable_of(self._model)
         carried = recurrent_states(self._model)
         self._values = len(values)
         self._others = [*values, *self._generators, *carried]
@@ -91,9 +91,9 @@ class JaxTrainer(KerasTrainer):
         may_pad = self._whole is None and not (own_loss or self._micro)
         self._padded = may_pad and decides_alone(self.task, self._model)
         dtypes = [v.dtype for v in self._generators]
-        self._drawing = Drawing(plan.training, dtypes, self._whole, self._padded)
-        self._examples = Examples(self.task, room)
-        self._compiled = Programs(self._program)
+        self._drawing = RandomInputs(plan.training, dtypes, self._whole, self._padded)
+        self._examples = JaxExamples(self.task, room)
+        self._compiled = ProgramCache(self._program)
 
     def _compile(self) -> None:
         check_supported(self._model)
@@ -165,7 +165,8 @@ class JaxTrainer(KerasTrainer):
             base,
             jobs,
             shape=self._drawing.shape(len(indices[0]), jobs[0].epochs, jobs[0].steps),
-            lanes=lanes or min(self.lanes, rounded(len(jobs))),  # rounded up to need few programs
+            lanes=lanes
+            or min(self.lanes, round_up_steps(len(jobs))),  # rounded up to need few programs
             indices=indices,
             turns=[
                 self._turn_of(base, job, len(mine)) for job, mine in zip(jobs, indices, strict=True)
@@ -174,18 +175,18 @@ class JaxTrainer(KerasTrainer):
             again=[{} for _ in jobs],
         )
         answer = partial(self._answer, bundle)
-        givens = called(bundle.turns, lambda _, turn: self._before(turn), answer)
+        givens = call_per_lane(bundle.turns, lambda _, turn: self._before(turn), answer)
         fine = [i for i, given in enumerate(givens) if not isinstance(given, UserError)]
         given: list[Any] = [givens[i] for i in fine]
-        found = self._run(bundle, fine, self._begin_with(bundle, fine), given) if fine else []
+        found = self._run(bundle, fine, self._start_weights(bundle, fine), given) if fine else []
         trained = dict(zip(fine, found, strict=True))
-        return called(
+        return call_per_lane(
             bundle.turns,
             lambda i, turn: self._after(bundle, i, turn, trained[i] if i in trained else givens[i]),
             answer,
         )
 
-    def _begin_with(self, bundle: _Bundle, which: Sequence[int]) -> list[Tensors]:
+    def _start_weights(self, bundle: _Bundle, which: Sequence[int]) -> list[Tensors]:
         """Returns the whole model that each of these clients trains."""
         if self._shares:
             return [self._checked(self._whole_of(bundle.base))] * len(which)
@@ -207,7 +208,7 @@ class JaxTrainer(KerasTrainer):
         layouts, seeds = self._drawing.orders(self._streams(jobs), mine, shape, purpose)
         if shape.ends_early:
             pairs = zip(jobs, mine, strict=True)
-            layouts = ended_early(
+            layouts = truncate_layout(
                 layouts, [(j.steps or 0) % self._batches(len(m)) for j, m in pairs]
             )
         weights, others = self._split(bundle.filled(wholes), seeds, shares)
@@ -249,7 +250,7 @@ class JaxTrainer(KerasTrainer):
         shape = self._drawing.shape(len(mine), None)
         layouts, seeds = self._drawing.orders(self._streams([job]), [mine], shape, "order")
         turn = self._turn_of(base, job, len(mine))
-        (given,) = called([turn], lambda _, turn: self._before(turn), lambda *_: [base])
+        (given,) = call_per_lane([turn], lambda _, turn: self._before(turn), lambda *_: [base])
         if isinstance(given, UserError):
             raise given
         _, _, _, metrics = jax.eval_shape(
@@ -310,7 +311,7 @@ class JaxTrainer(KerasTrainer):
 
     # ---- what programs take
 
-    def _streams(self, jobs: Sequence[Job]) -> list[Streams]:
+    def _streams(self, jobs: Sequence[Job]) -> list[RandomStreams]:
         return [job.streams(self.plan.seed) for job in jobs]
 
     def _slots(self, jobs: Sequence[Job], purpose: Purpose) -> list[Any]:
@@ -345,7 +346,7 @@ class JaxTrainer(KerasTrainer):
         size = self._whole or EVALUATION_BATCH
         count = len(indices) - (len(indices) % size if self._whole else 0)
         shape = shape_of(count, 1, size, self._padded)
-        rows = Layout(*(a[0] for a in layout([indices[:count]], shape)))
+        rows = StepLayout(*(a[0] for a in layout([indices[:count]], shape)))
         arrays = [weights[name] for name in self._spec]
         cut = len(self._parameters)
         seeds = [np.asarray(v.value) for v in self._generators]
@@ -360,10 +361,10 @@ class JaxTrainer(KerasTrainer):
 
         def predict(x: Nested) -> Predicted:
             # Each batch size needs its own program, so examples are repeated to reach few sizes.
-            count = count_of(x)
-            rows = np.arange(rounded(count) if self._padded else count) % count
+            count = count_examples(x)
+            rows = np.arange(round_up_steps(count) if self._padded else count) % count
             with BUILDING:
-                found = self._predict(values, mapped(lambda array: array[rows], x))
+                found = self._predict(values, map_structure(lambda array: array[rows], x))
             cut: Predicted = jax.tree.map(lambda array: np.asarray(array)[:count], found)
             return cut
 
@@ -382,7 +383,9 @@ class JaxTrainer(KerasTrainer):
 
     def _program(self) -> Program:
         data = self._examples.on_host("dataset")
-        x, y = (mapped(lambda a: jnp.asarray(a[: self._whole or 1]), part) for part in data[:2])
+        x, y = (
+            map_structure(lambda a: jnp.asarray(a[: self._whole or 1]), part) for part in data[:2]
+        )
         y = targets_or_none(y)
         # Losses and metrics create their variables with the first batch, and this must happen
         # before the program is traced.

@@ -12,13 +12,13 @@ import tensorflow as tf
 
 from fluffle.base.errors import printable
 from fluffle.schemas import UserError
-from fluffle.worker.data.nested_arrays import count_of, mapped
+from fluffle.worker.data.nested_arrays import count_examples, map_structure
 from fluffle.worker.tasks.keras.sample_weights import weights_of
 from fluffle.worker.tasks.task import Task, examples_of
 from fluffle.worker.type_aliases import Leaf, Nested, Tensor
 
 
-class Batches:
+class TensorFlowBatches:
     """Selects examples of ``dataset()`` or ``test()`` for a batch. All trainers of a process
     share the examples.
     """
@@ -29,23 +29,23 @@ class Batches:
         self._count = count
 
     @staticmethod
-    def of(task: Task, part: str) -> Batches:
+    def of(task: Task, part: str) -> TensorFlowBatches:
         """Returns the examples of this method of the task. Raises: UserError if the examples cannot
         be tensors.
         """
         examples = examples_of(task, part)
-        parts = [mapped(partial(tensor, part=part), one) for one in examples]
+        parts = [map_structure(partial(tensor, part=part), one) for one in examples]
         weights = weights_of(task, examples) if part == "dataset" else None
         if weights is not None:
             parts.append(tf.constant(weights))
-        return Batches(tuple(parts), count_of(examples.y))
+        return TensorFlowBatches(tuple(parts), count_examples(examples.y))
 
     def __len__(self) -> int:
         return self._count
 
     def each(self, function: Callable[[Any], Any]) -> tuple[Nested, ...]:
         """Returns the function's result for each array, in the structure of ``parts``."""
-        return tuple(mapped(function, part) for part in self.parts)
+        return tuple(map_structure(function, part) for part in self.parts)
 
     def placed(self, indices: Tensor) -> Tensor:
         """Returns the indices of an epoch in the form from which ``select`` takes slices."""
@@ -61,7 +61,7 @@ class Batches:
 
     def first(self, count: int) -> tuple[Nested, Nested]:
         """Returns (x, y) of the first examples."""
-        x, y = (mapped(lambda tensor: tensor[:count], part) for part in self.parts[:2])
+        x, y = (map_structure(lambda tensor: tensor[:count], part) for part in self.parts[:2])
         return x, y
 
 

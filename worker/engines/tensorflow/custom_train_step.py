@@ -1,7 +1,8 @@
 """Trains with a model's own ``train_step``, which Keras calls once for each batch.
 
 A training with ``train_step`` is slower than the compiled loop, because each call costs about a
-millisecond. The order of examples, the seeds and the sent weights are the same as in ``Trainer``.
+millisecond. The order of examples, the seeds and the sent weights are the same as in
+``TensorFlowTrainer``.
 If ``model()`` compiles the model, the model keeps its optimizers, even if there are several. A
 model that is not compiled gets the plan's optimizer. The state of optimizers is new in each turn.
 The model's own ``test_step`` is used in evaluations.
@@ -23,17 +24,17 @@ from fluffle.schemas import Plan, Tensors, UserError
 from fluffle.worker.data.nested_arrays import targets_or_none
 from fluffle.worker.engines.tensorflow.epochs import order_of
 from fluffle.worker.engines.tensorflow.gpu import Gpu
-from fluffle.worker.engines.tensorflow.optimizers import OfKeras
-from fluffle.worker.engines.tensorflow.trainer import Trainer
+from fluffle.worker.engines.tensorflow.optimizers import KerasOptimizer
+from fluffle.worker.engines.tensorflow.trainer import TensorFlowTrainer
 from fluffle.worker.keras_internals import trainable_when_built
 from fluffle.worker.tasks.keras.losses import compile_model
 from fluffle.worker.tasks.task import StreamedTask
 from fluffle.worker.training.interface import Job, TrainingResult
 from fluffle.worker.training.keras.building import BUILDING, floats
-from fluffle.worker.training.keras.optimizers import of_keras
-from fluffle.worker.training.keras.variables import has_own
+from fluffle.worker.training.keras.optimizers import make_keras_optimizer
+from fluffle.worker.training.keras.variables import overrides_method
 from fluffle.worker.training.model_trainer import batches_of
-from fluffle.worker.training.progress import Steps, counting
+from fluffle.worker.training.progress import Steps, count_steps
 from fluffle.worker.training.seeds import Purpose
 from fluffle.worker.type_aliases import Graph, Nested, Tensor, Variable
 
@@ -42,7 +43,7 @@ _warn = WarnOnce(_log)
 NO_STREAM = "a model with its own train_step() or test_step() cannot train on a StreamedTask"
 
 
-class OwnStepTrainer(Trainer):
+class OwnStepTrainer(TensorFlowTrainer):
     """Trains and evaluates a model by calling the model's own ``train_step`` or ``test_step``."""
 
     adopts_plans = False
@@ -52,7 +53,7 @@ class OwnStepTrainer(Trainer):
         ignore.
         """
         super().__init__(plan, gpu)
-        self._steps_itself = has_own(self._model, "train_step")
+        self._steps_itself = overrides_method(self._model, "train_step")
         if isinstance(self.task, StreamedTask):
             raise UserError(NO_STREAM)
         if self._steps_itself:
@@ -76,13 +77,13 @@ class OwnStepTrainer(Trainer):
             )
 
     def _measure(self, weights: Tensor, part: str, indices: NDArray[np.int32]) -> dict[str, float]:
-        if not has_own(self._model, "test_step"):
+        if not overrides_method(self._model, "test_step"):
             return super()._measure(weights, part, indices)
         self._assign(weights)
         self._model.reset_metrics()
         examples = self._examples(part, trains=False)
         logs = dict[str, Any]()
-        with counting(Steps()) as steps:
+        with count_steps(Steps()) as steps:
             for batch in steps.of(batches_of(indices, self._whole)):
                 logs = self._test_step(self._data(examples.take(examples.select(batch))[:2]))
         return floats(logs)
@@ -99,7 +100,7 @@ class OwnStepTrainer(Trainer):
             variable.assign(value)
         examples = self._examples("dataset", trains=True)
         logs = dict[str, Any]()
-        with counting(Steps()) as steps:
+        with count_steps(Steps()) as steps:
             for number in range(self._epochs(job)):
                 order = order_of(indices, self._on_host(seeds[0]), number)
                 self._model.reset_metrics()
@@ -128,12 +129,12 @@ class OwnStepTrainer(Trainer):
         """Compile the model if ``model()`` has not compiled it."""
         self._find_obstacle()
         if not self._model.compiled:
-            compile_model(self.task, self._model, of_keras(self.plan.training))
+            compile_model(self.task, self._model, make_keras_optimizer(self.plan.training))
             self._model.jit_compile = False  # on a CPU, compiling takes longer than it saves
 
     @cached_property
     def _optimizer_state(self) -> list[tuple[Variable, Tensor]]:
-        """Returns each variable of the model's optimizers with its start (see ``OfKeras``)."""
+        """Returns each variable of the model's optimizers with its start (``KerasOptimizer``)."""
         with BUILDING:
             examples = self._examples("dataset", trains=True)
             first = examples.take(examples.select(tf.range(self._whole or 1)))
@@ -141,7 +142,7 @@ class OwnStepTrainer(Trainer):
             found: list[tuple[Variable, Tensor]] = []
             for optimizer in optimizers_of(self._model):
                 fresh = type(optimizer).from_config(optimizer.get_config())
-                starts = OfKeras(fresh, trainable_when_built(optimizer)).starts
+                starts = KerasOptimizer(fresh, trainable_when_built(optimizer)).starts
                 found += zip(optimizer.variables, starts, strict=True)
             return found
 

@@ -13,7 +13,7 @@ from weakref import WeakSet
 from fluffle.base.errors import printable
 from fluffle.plugins import user_code
 from fluffle.schemas import Experiment, Plan, UserError
-from fluffle.worker.checks.data_warnings import doubt
+from fluffle.worker.checks.data_warnings import warn_about_data
 from fluffle.worker.checks.labels import (
     check_arrays,
     check_labels,
@@ -26,16 +26,16 @@ from fluffle.worker.checks.metrics import check_metrics
 from fluffle.worker.checks.missing_values import check_numbers
 from fluffle.worker.data.nested_arrays import (
     Examples,
-    count_of,
-    mapped,
+    count_examples,
+    map_structure,
     named_leaves,
     targets_or_none,
 )
 from fluffle.worker.engines.installed import check_installed
-from fluffle.worker.engines.keras_warnings import advise
-from fluffle.worker.tasks.keras.clone import batch_of
+from fluffle.worker.engines.keras_warnings import warn_about_model
+from fluffle.worker.tasks.keras.clone import fixed_batch_size
 from fluffle.worker.tasks.keras.losses import compile_model, metrics_over_all
-from fluffle.worker.tasks.keras.sample_weights import along, weights_of
+from fluffle.worker.tasks.keras.sample_weights import broadcast_weights, weights_of
 from fluffle.worker.tasks.registry import TASKS, users_code
 from fluffle.worker.tasks.task import StreamedTask, Task, examples_of
 from fluffle.worker.type_aliases import Tensor
@@ -58,9 +58,9 @@ def check(task: Task, experiment: Experiment) -> None:
     if experiment.task.clients:
         check_installed()
     if training.optimizer_parameters is not None or training.optimizer.lower() not in _FUSED:
-        from fluffle.worker.training.keras.optimizers import of_keras
+        from fluffle.worker.training.keras.optimizers import make_keras_optimizer
 
-        of_keras(training)
+        make_keras_optimizer(training)
     if experiment.weights is not None or training.algorithm is not None:
         with users_code(task):
             _check_groups(task, experiment)
@@ -105,45 +105,47 @@ def try_out(
     from fluffle.worker.training.keras.micro_batches import check_losses, divisor_of
     from fluffle.worker.training.keras.variables import (
         check_model,
-        has_own,
+        non_trainable_of,
+        overrides_method,
         parameters_of,
-        values_of,
     )
-    from fluffle.worker.training.keras.weight_groups import check_travels, travel_of
+    from fluffle.worker.training.keras.weight_groups import check_sent_size, select_weights
 
     model = new_model(task)
     over_all = metrics_over_all(task, model)
     if experiment is not None:
-        travel = travel_of(experiment.weights, model)
-        check_travels(model, travel, 2 if experiment.aggregation.strategy == "scaffold" else 1)
-        advise(task, model, experiment)
-    own_step = has_own(model, "train_step")
-    own_test = has_own(model, "test_step")
+        travel = select_weights(experiment.weights, model)
+        check_sent_size(model, travel, 2 if experiment.aggregation.strategy == "scaffold" else 1)
+        warn_about_model(task, model, experiment)
+    own_step = overrides_method(model, "train_step")
+    own_test = overrides_method(model, "test_step")
     if isinstance(task, StreamedTask) and (own_step or own_test):
         raise UserError(NO_STREAM)
     if not own_step or not model.compiled:
         compile_model(task, model, "sgd")
     check_model(model)
     check_last_layer(model)
-    values_of(model)  # raises an error if a weight cannot be sent
+    non_trainable_of(model)  # raises an error if a weight cannot be sent
     parameters = [v.value for v in parameters_of(model)]
     for part in parts:
         examples = examples_of(task, part)
         check_arrays(part, examples)
-        first = itemgetter(slice(batch_of(model) or _BATCH))
-        x, y = (mapped(partial(tensor, part=part), mapped(first, one)) for one in examples)
+        first = itemgetter(slice(fixed_batch_size(model) or _BATCH))
+        x, y = (
+            map_structure(partial(tensor, part=part), map_structure(first, one)) for one in examples
+        )
         y = targets_or_none(y)
         if y is not None:
             check_outputs(task, part, examples, model)
         check_tokens(task, part, examples, model)
         if own_step and part == "dataset":
-            _step_itself(model, "train_step", task.preprocess(x), y)
+            _run_own_step(model, "train_step", task.preprocess(x), y)
             continue
         if own_test and part == "test":
-            metrics = _step_itself(model, "test_step", task.preprocess(x), y)
+            metrics = _run_own_step(model, "test_step", task.preprocess(x), y)
             check_metrics({**metrics, **try_metrics(task, model, over_all)}, experiment, task)
             return
-        with _measured(own_step and model.loss is None), tf.GradientTape() as tape:
+        with _trial_evaluation(own_step and model.loss is None), tf.GradientTape() as tape:
             if y is None:
                 check_needs_no_targets(task, part, model)
             predicted = _predicted(task, model, part, x)
@@ -156,12 +158,13 @@ def try_out(
                 cause = error.__cause__ or error  # Keras may wrap the error in a longer error
                 raise UserError(
                     f"{part}(): the loss or a metric fails. For one example, the model returns "
-                    f"{_shown(predicted)} and y has {_shown(y)}: {printable(str(cause), 300)}"
+                    f"{_describe_example(predicted)} and y has {_describe_example(y)}: "
+                    f"{printable(str(cause), 300)}"
                 ) from error
         if part == "dataset":
             gradients_of(tape, loss, parameters)
             if experiment is not None and experiment.training.micro_batch_size:
-                check_losses(model, batch_of(model))
+                check_losses(model, fixed_batch_size(model))
                 divisor_of(model, y, predicted, None)
             _check_weights(task, model, examples, (x, y, predicted))
         if y is not None:
@@ -173,11 +176,11 @@ def try_out(
         _check_state(model, task.preprocess(x))
     # A sweep warns only once. Workers do not repeat what was said before the run.
     if log.isEnabledFor(logging.WARNING) and (has_test or not task.clients):
-        doubt(task, model, has_test)
+        warn_about_data(task, model, has_test)
 
 
 @contextmanager
-def _measured(is_doubtful: bool) -> Iterator[None]:
+def _trial_evaluation(is_doubtful: bool) -> Iterator[None]:
     """Inside this context, a model is evaluated.
 
     is_doubtful: whether the evaluation may fail because the model has its own ``train_step``. If it
@@ -201,7 +204,7 @@ def _check_groups(task: Task, experiment: Experiment) -> None:
     from fluffle.worker.training.algorithms.registry import algorithm_of
     from fluffle.worker.training.keras.building import new_model
     from fluffle.worker.training.keras.variables import parameters_of
-    from fluffle.worker.training.keras.weight_groups import travel_of
+    from fluffle.worker.training.keras.weight_groups import select_weights
     from fluffle.worker.training.phases import stages_of
 
     plan = Plan.of(experiment, "delta", code=task.code_dir)
@@ -209,12 +212,12 @@ def _check_groups(task: Task, experiment: Experiment) -> None:
     phases = algorithm_of(plan).phases(epochs)
     if phases or plan.weights is not None:
         model = new_model(task)
-        travel = travel_of(plan.weights, model)
+        travel = select_weights(plan.weights, model)
         groups = None if travel is None else travel.groups
         stages_of(phases, epochs, groups, len(parameters_of(model)))
 
 
-def _step_itself(model: keras.Model, method: str, x: Any, y: Any) -> dict[str, Any]:
+def _run_own_step(model: keras.Model, method: str, x: Any, y: Any) -> dict[str, Any]:
     """Returns the result of the model's own step for a batch."""
     import keras
 
@@ -233,13 +236,13 @@ def _check_weights(
         return
     x, y, predicted = batch
     try:
-        of_batch = along(weights[: count_of(predicted)], predicted)
+        of_batch = broadcast_weights(weights[: count_examples(predicted)], predicted)
         model.compute_loss(x, y, predicted, of_batch, training=True)
     except Exception as error:
         raise UserError(
             "dataset(): the examples have weights, but the loss cannot use them for outputs of the "
-            f"form {_shown(predicted)}. Remove sample_weights() and class_weight, or write a loss "
-            "that applies these weights itself."
+            f"form {_describe_example(predicted)}. Remove sample_weights() and class_weight, or "
+            "write a loss that applies these weights itself."
         ) from error
 
 
@@ -249,7 +252,7 @@ def _predicted(task: Task, model: keras.Model, part: str, x: Any) -> Any:
         return model(taken, training=part == "dataset")
     except Exception as error:
         raise UserError(
-            f"{part}(): the model does not accept {_shown(taken)} as an example: "
+            f"{part}(): the model does not accept {_describe_example(taken)} as an example: "
             f"{printable(str(error), 300)}"
         ) from error
 
@@ -270,7 +273,7 @@ def _check_state(model: keras.Model, x: Any) -> None:
             )
 
 
-def _shown(part: Any) -> str:
+def _describe_example(part: Any) -> str:
     """Returns dtype and shape of one example."""
     if part is None:
         return "no values"

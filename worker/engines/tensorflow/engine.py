@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from fluffle.base.command_lines import to_install
+from fluffle.base.command_lines import install_command
 from fluffle.schemas import Experiment, Plan, UserError
 from fluffle.worker.checks.clients import check_clients
 from fluffle.worker.engines.interface import IMPORTING, STEPS_NEED_EXAMPLES
@@ -32,7 +32,7 @@ class TensorFlowEngine(KerasEngine):
     def why_no_gpu(self) -> str:
         import tensorflow as tf
 
-        install = to_install("gpu")
+        install = install_command("gpu")
         if not tf.test.is_built_with_cuda():
             return (
                 "this build of TensorFlow has no CUDA. Run pip uninstall tensorflow-cpu, and then "
@@ -54,13 +54,13 @@ class TensorFlowEngine(KerasEngine):
         with IMPORTING:
             from fluffle.worker.engines.tensorflow.custom_train_step import OwnStepTrainer
             from fluffle.worker.engines.tensorflow.streaming_trainer import StreamingTrainer
-            from fluffle.worker.engines.tensorflow.trainer import Trainer
+            from fluffle.worker.engines.tensorflow.trainer import TensorFlowTrainer
         if streams and (plan.asks or plan.training.algorithm not in (None, "fedprox")):
             what = plan.training.algorithm or "scaffold and fednova"
             raise UserError(
                 f"{what} cannot train a StreamedTask, because its examples are not in memory"
             )
-        trainer = StreamingTrainer(plan) if streams else Trainer(plan)
+        trainer = StreamingTrainer(plan) if streams else TensorFlowTrainer(plan)
         return OwnStepTrainer(plan) if trainer.has_own_steps else trainer
 
     def make_tried_trainer(self, plan: Plan) -> LocalTrainer:

@@ -15,7 +15,7 @@ import tensorflow as tf
 from fluffle.base.sizes import human_bytes
 from fluffle.worker.data.nested_arrays import leaves
 from fluffle.worker.engines.gpu_budget import Reservation
-from fluffle.worker.engines.tensorflow.batches import Batches
+from fluffle.worker.engines.tensorflow.batches import TensorFlowBatches
 from fluffle.worker.engines.tensorflow.gpu import HOST, Gpu
 from fluffle.worker.tasks.task import Task
 from fluffle.worker.type_aliases import Nested, Tensor
@@ -24,26 +24,26 @@ _log = logging.getLogger(__name__)
 
 
 def batches_for(
-    gpu: Gpu | None, task: Task, part: str, trains: bool, known: Batches | None = None
-) -> Batches:
+    gpu: Gpu | None, task: Task, part: str, trains: bool, known: TensorFlowBatches | None = None
+) -> TensorFlowBatches:
     """Returns the examples on the GPU if they may stay there, otherwise on the host.
 
     trains: False if they are only evaluated. known: the same examples for the other of these uses.
     """
     # A training may get room on the GPU that an evaluation did not get.
-    if known is not None and not (trains and isinstance(known, FromHost)):
+    if known is not None and not (trains and isinstance(known, HostBatches)):
         return known
     if gpu is None:
-        return Batches.of(task, part)
+        return TensorFlowBatches.of(task, part)
     with tf.device(HOST):
-        on_host = Batches.of(task, part) if known is None else known
+        on_host = TensorFlowBatches.of(task, part) if known is None else known
     columns = [column for one in on_host.parts for column in leaves(one)]
     if any(column.dtype == tf.string for column in columns):  # a GPU cannot hold text
-        return FromHost(on_host, gpu)
+        return HostBatches(on_host, gpu)
     sizes = [column.shape.num_elements() * column.dtype.size for column in columns]
     if (reservation := gpu.reserve(sizes, trains)) is not None:
         try:
-            return OnGpu(on_host, gpu, reservation)
+            return GpuBatches(on_host, gpu, reservation)
         except (tf.errors.ResourceExhaustedError, tf.errors.InternalError) as error:
             _log.debug("another process has taken the GPU's memory: %s", error)
     _log.info(
@@ -51,13 +51,13 @@ def batches_for(
         f"may keep on the GPU. Each batch is copied to the GPU when "
         f"{'a training' if trains else 'an evaluation'} needs it."
     )
-    return FromHost(on_host, gpu)
+    return HostBatches(on_host, gpu)
 
 
-class OnGpu(Batches):
+class GpuBatches(TensorFlowBatches):
     """Examples in the GPU's memory. A selection is the indices of a batch."""
 
-    def __init__(self, examples: Batches, gpu: Gpu, reservation: Reservation) -> None:
+    def __init__(self, examples: TensorFlowBatches, gpu: Gpu, reservation: Reservation) -> None:
         super().__init__(examples.each(lambda column: _Column(column, gpu)), len(examples))
         self._gpu = gpu
         self._reservation = reservation
@@ -75,10 +75,10 @@ class OnGpu(Batches):
         return x, y
 
 
-class FromHost(Batches):
+class HostBatches(TensorFlowBatches):
     """Examples in the host's memory. A selection is a copy of a batch on the GPU."""
 
-    def __init__(self, examples: Batches, gpu: Gpu) -> None:
+    def __init__(self, examples: TensorFlowBatches, gpu: Gpu) -> None:
         super().__init__(examples.parts, len(examples))
         self._gpu = gpu
         self._columns = [column for one in self.parts for column in leaves(one)]

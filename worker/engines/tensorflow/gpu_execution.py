@@ -17,7 +17,7 @@ import tensorflow as tf
 
 from fluffle.base.errors import printable
 from fluffle.base.logs import WarnOnce
-from fluffle.worker.engines.tensorflow.batches import Batches, size_of
+from fluffle.worker.engines.tensorflow.batches import TensorFlowBatches, size_of
 from fluffle.worker.engines.tensorflow.gpu import gpu_in_use
 from fluffle.worker.engines.tensorflow.internals import dtype_behind
 from fluffle.worker.engines.tensorflow.xla_check import xla_failure
@@ -54,7 +54,7 @@ class GpuStep:
         if not obstacle and gpu_in_use() is not None and (failure := xla_failure(tf.__version__)):
             obstacle = f"XLA fails on this machine ({printable(failure, 200)})"
         if obstacle:
-            _say_why_plain(obstacle)
+            _log_xla_fallback(obstacle)
             return
         compiled = tf.function(lambda *inputs: self.plain(*inputs), jit_compile=True)
         changed = _changed_by(self.plain)
@@ -65,7 +65,7 @@ class GpuStep:
             full(batch, tf.constant(0.0)).numpy()
             self.full = full
         except tf.errors.OpError as error:
-            _say_why_plain(f"XLA cannot compile the step ({_cause(error)})")
+            _log_xla_fallback(f"XLA cannot compile the step ({_cause(error)})")
         finally:
             for (handle, _), value in zip(changed, before, strict=True):
                 tf.raw_ops.AssignVariableOp(resource=handle, value=value)
@@ -78,7 +78,11 @@ class GpuExecution:
     is_large = True
 
     def __init__(
-        self, step: Callable[[Nested], Tensor], examples: Batches, batch_size: int, obstacle: str
+        self,
+        step: Callable[[Nested], Tensor],
+        examples: TensorFlowBatches,
+        batch_size: int,
+        obstacle: str,
     ) -> None:
         """step: takes a selection of ``examples``. obstacle: as for ``GpuStep.compile``."""
         self._examples = examples
@@ -164,5 +168,5 @@ def _cause(error: tf.errors.OpError) -> str:
     return printable(causes[0], 300)
 
 
-def _say_why_plain(reason: str) -> None:
+def _log_xla_fallback(reason: str) -> None:
     _say_once(f"Steps run on the GPU without XLA, which may be slower, because {reason}.")

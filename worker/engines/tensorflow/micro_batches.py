@@ -13,7 +13,7 @@ from fluffle.worker.type_aliases import Gradient, Tensor
 Differentiate = Callable[[Batch], tuple[Tensor, list[Gradient], Tensor | None]]
 
 
-def accumulated(
+def accumulate_gradients(
     differentiate: Differentiate, batch: Batch, micro: int
 ) -> tuple[Tensor, list[Gradient]]:
     """Returns the loss and the gradients of the whole batch."""

@@ -14,15 +14,15 @@ import tensorflow as tf
 
 from fluffle.schemas.tables.training import TrainingTable
 from fluffle.worker.engines.tensorflow.gpu import counter
-from fluffle.worker.training.keras.optimizers import build, of_keras
+from fluffle.worker.training.keras.optimizers import build, make_keras_optimizer
 from fluffle.worker.type_aliases import Gradient, Tensor, Variable
 
 
-def make(table: TrainingTable, variables: Sequence[Variable]) -> _Fused | OfKeras:
+def make(table: TrainingTable, variables: Sequence[Variable]) -> _Fused | KerasOptimizer:
     """Returns the optimizer that the table ``[training]`` describes, for these Keras variables."""
     fused = {"sgd": FusedSgd, "adam": FusedAdam}.get(table.optimizer.lower())
     if fused is None or table.optimizer_parameters is not None:
-        return OfKeras(of_keras(table), variables)
+        return KerasOptimizer(make_keras_optimizer(table), variables)
     return fused(table, variables)
 
 
@@ -31,7 +31,7 @@ class _Fused:
     the constraints of Keras variables.
     """
 
-    #: As in ``OfKeras``.
+    #: As in ``KerasOptimizer``.
     copies: Collection[int] = ()
 
     def __init__(self, table: TrainingTable, variables: Sequence[Variable]) -> None:
@@ -149,7 +149,7 @@ class FusedAdam(_Fused):
         variable.assign_sub(momentum * rate / (tf.sqrt(velocity) + self._EPSILON))
 
 
-class OfKeras:
+class KerasOptimizer:
     """Uses an optimizer of keras.optimizers, for all optimizers except SGD and Adam."""
 
     def __init__(self, optimizer: Any, variables: Sequence[Variable]) -> None:

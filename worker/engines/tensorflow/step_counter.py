@@ -7,7 +7,7 @@ from contextlib import AbstractContextManager, nullcontext
 import tensorflow as tf
 
 from fluffle.worker.engines.tensorflow.gpu import HOST
-from fluffle.worker.training.progress import counting, is_watched
+from fluffle.worker.training.progress import count_steps, is_watched
 
 
 class StepCounter:
@@ -23,11 +23,11 @@ class StepCounter:
             self.variable.assign_add(1, read_value=False)
 
     def shown(self) -> AbstractContextManager[object]:
-        """Inside this context, the thread's pulse has the steps from now on."""
+        """Inside this context, the thread's ``WorkProgress`` has the steps from now on."""
         if not is_watched():
             return nullcontext()
         before = self._read()
-        return counting(lambda: self._read() - before)
+        return count_steps(lambda: self._read() - before)
 
     def _read(self) -> int:
         with tf.device(HOST):

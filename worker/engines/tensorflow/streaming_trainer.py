@@ -2,7 +2,7 @@
 
 One TensorFlow function trains a whole epoch. This function reads a ``tf.data`` iterator, which
 prepares the next batches during the training. The loss, the optimizer and the metrics are the same
-as in ``Trainer``.
+as in ``TensorFlowTrainer``.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from fluffle.worker.engines.tensorflow.batches import size_of
 from fluffle.worker.engines.tensorflow.gpu import HOST
 from fluffle.worker.engines.tensorflow.gpu_execution import GpuStep
 from fluffle.worker.engines.tensorflow.step_counter import StepCounter
-from fluffle.worker.engines.tensorflow.trainer import Trainer
+from fluffle.worker.engines.tensorflow.trainer import TensorFlowTrainer
 from fluffle.worker.tasks.task import StreamedTask
 from fluffle.worker.training.algorithms.base import Batch
 from fluffle.worker.training.interface import Job, TrainingResult
@@ -31,7 +31,7 @@ from fluffle.worker.type_aliases import Graph, Nested, Tensor
 _Adding = Callable[[Nested, Tensor, Tensor], Tensor]
 
 
-class StreamingTrainer(Trainer):
+class StreamingTrainer(TensorFlowTrainer):
     """Trains clients of a ``StreamedTask``. Test examples are in memory, as for other tasks."""
 
     adopts_plans = False
@@ -91,7 +91,7 @@ class StreamingTrainer(Trainer):
             def run(batches: Any) -> Any:
                 spec = tf.type_spec_from_value(batches)
                 if spec not in loops:
-                    adding = self._adding(step, batches.element_spec)
+                    adding = self._accumulating_step(step, batches.element_spec)
                     loops[spec] = tf.function(
                         partial(_epoch, adding, self._counter), autograph=False
                     )
@@ -104,7 +104,7 @@ class StreamingTrainer(Trainer):
         early = epoch(False) if self._gpu is None else last
         return tf.function(begin, autograph=False), early, last, finish
 
-    def _adding(self, step: Callable[[Nested], Tensor], spec: Nested) -> _Adding:
+    def _accumulating_step(self, step: Callable[[Nested], Tensor], spec: Nested) -> _Adding:
         """Returns a function that runs the step on the trainer's device.
 
         spec: describes the stream's batches.

@@ -20,8 +20,8 @@ from numpy.typing import NDArray
 from fluffle.schemas import Plan, Tensors, UserError
 from fluffle.schemas.tables.algorithms import ALGORITHMS
 from fluffle.schemas.tensors import Array
-from fluffle.worker.data.nested_arrays import mapped, targets_or_none
-from fluffle.worker.engines.tensorflow.batches import Batches, size_of
+from fluffle.worker.data.nested_arrays import map_structure, targets_or_none
+from fluffle.worker.engines.tensorflow.batches import TensorFlowBatches, size_of
 from fluffle.worker.engines.tensorflow.cpu_execution import Execution
 from fluffle.worker.engines.tensorflow.epochs import AnyExecution, Epochs
 from fluffle.worker.engines.tensorflow.gpu import HOST, Gpu, gpu_in_use
@@ -30,25 +30,25 @@ from fluffle.worker.engines.tensorflow.gpu_batches import batches_for
 from fluffle.worker.engines.tensorflow.gpu_execution import GpuExecution, xla_obstacle
 from fluffle.worker.engines.tensorflow.gradients import LossScaled, gradients_of
 from fluffle.worker.engines.tensorflow.internals import call_unchecked
-from fluffle.worker.engines.tensorflow.micro_batches import accumulated
+from fluffle.worker.engines.tensorflow.micro_batches import accumulate_gradients
 from fluffle.worker.engines.tensorflow.schedules import LocalOptimizer
 from fluffle.worker.engines.tensorflow.shared_graph import with_other_variables
 from fluffle.worker.engines.tensorflow.step_counter import StepCounter
 from fluffle.worker.engines.tensorflow.tensor_cache import TensorCache
 from fluffle.worker.engines.tensorflow.turn_values import ValuesOfTurn
 from fluffle.worker.tasks.keras.losses import compile_model
-from fluffle.worker.tasks.keras.sample_weights import along
+from fluffle.worker.tasks.keras.sample_weights import broadcast_weights
 from fluffle.worker.tasks.task import Task
 from fluffle.worker.training.algorithms.base import Algorithm, Batch, Context, Given
 from fluffle.worker.training.algorithms.registry import algorithms_code, algorithms_loss
 from fluffle.worker.training.interface import Job, TrainingResult
-from fluffle.worker.training.interrupt import TrainingStopped, watched
+from fluffle.worker.training.interrupt import TrainingStopped, poll_for_stop
 from fluffle.worker.training.keras.building import BUILDING, floats
 from fluffle.worker.training.keras.dataset_metrics import Predicted, outputs_of
-from fluffle.worker.training.keras.local_state import forget
+from fluffle.worker.training.keras.local_state import reset_recurrent_states
 from fluffle.worker.training.keras.micro_batches import divisor_of
 from fluffle.worker.training.keras.trainer import KerasTrainer
-from fluffle.worker.training.keras.variables import has_own, tables_of, weights_of
+from fluffle.worker.training.keras.variables import overrides_method, tables_of, weights_of
 from fluffle.worker.training.model_trainer import EVALUATION_BATCH
 from fluffle.worker.training.phases import Stage
 from fluffle.worker.training.seeds import Purpose
@@ -56,12 +56,14 @@ from fluffle.worker.type_aliases import Nested
 
 _bases = TensorCache()
 #: The examples of each task, by part, device, and whether they are trained.
-_tensors: WeakKeyDictionary[Task, dict[tuple[str, Gpu | None, bool], Batches]] = WeakKeyDictionary()
+_tensors: WeakKeyDictionary[Task, dict[tuple[str, Gpu | None, bool], TensorFlowBatches]] = (
+    WeakKeyDictionary()
+)
 #: Trainers with a compiled training, which other trainers reuse.
-_compiled: WeakSet[Trainer] = WeakSet()
+_compiled: WeakSet[TensorFlowTrainer] = WeakSet()
 
 
-class Trainer(KerasTrainer):
+class TensorFlowTrainer(KerasTrainer):
     """Trains clients and evaluates a Keras model on TensorFlow. Each thread has its own trainer."""
 
     def __init__(self, plan: Plan, gpu: Gpu | None = None) -> None:
@@ -107,13 +109,15 @@ class Trainer(KerasTrainer):
         """Whether the model has its own ``train_step`` or ``test_step``, which this trainer does
         not call.
         """
-        return has_own(self._model, "train_step") or has_own(self._model, "test_step")
+        return overrides_method(self._model, "train_step") or overrides_method(
+            self._model, "test_step"
+        )
 
     def compile_ahead(self) -> None:
         """Compile the training now, instead of in the first turn. Does nothing if the compiled code
         depends on what ``Algorithm.before`` returns in a turn.
         """
-        if type(self) is Trainer and type(self._algorithm).before is Algorithm.before:
+        if type(self) is TensorFlowTrainer and type(self._algorithm).before is Algorithm.before:
             # If a step makes the optimizer's variables, TensorFlow traces the step twice.
             _ = self._local_optimizer
             _ = self._training  # the first use of this property traces the training
@@ -132,7 +136,7 @@ class Trainer(KerasTrainer):
             return self._turn(base, job)
         stopped = self._stopped
         stopped.assign(False)
-        with watched(stop, lambda: stopped.assign(True)) as struck:
+        with poll_for_stop(stop, lambda: stopped.assign(True)) as struck:
             try:
                 trained = self._turn(base, job)
             except Exception:
@@ -144,7 +148,7 @@ class Trainer(KerasTrainer):
 
     def _turn(self, base: Tensors, job: Job) -> TrainingResult:
         def train(whole: Tensors, given: Given, purpose: Purpose) -> TrainingResult:
-            self._give(given, base)
+            self._set_algorithm_arrays(given, base)
             self._local_optimizer.begin(job, purpose)
             self._values.take_sums()  # those of a stopped training
             trained = self._train(whole, job, purpose)
@@ -155,7 +159,7 @@ class Trainer(KerasTrainer):
         examples = len(self.task.client_indices(job.client))
         return self._train_turn(base, job, examples, train, self._gradient_at)
 
-    def _give(self, given: Given, base: Tensors) -> None:
+    def _set_algorithm_arrays(self, given: Given, base: Tensors) -> None:
         """Set the algorithm's arrays. Arrays of the global model are copied to a GPU only once."""
         if given and self._gpu is not None and self._travel is None:
             self._checked(base)
@@ -201,7 +205,7 @@ class Trainer(KerasTrainer):
 
         def predict(x: Nested) -> Predicted:
             with BUILDING:  # a batch of another size is traced anew
-                found: Predicted = self._predict(mapped(tf.constant, x))
+                found: Predicted = self._predict(map_structure(tf.constant, x))
             return found
 
         return predict
@@ -239,7 +243,7 @@ class Trainer(KerasTrainer):
         with BUILDING:
             if (other := self._twin) is not None:
                 function, execution = other._training
-                variables = other._set_outside, self._set_outside
+                variables = other._external_variables, self._external_variables
                 return with_other_variables(function, *variables), execution
             examples = self._measured_examples("dataset", trains=True)
 
@@ -271,7 +275,7 @@ class Trainer(KerasTrainer):
         return bool(self.plan.training.steps or self.plan.extras)
 
     def _execution(
-        self, step: Callable[[Any], Any], examples: Batches, batch_size: int
+        self, step: Callable[[Any], Any], examples: TensorFlowBatches, batch_size: int
     ) -> AnyExecution:
         """Returns what runs this step on the trainer's device."""
         if self._gpu is None:
@@ -279,7 +283,7 @@ class Trainer(KerasTrainer):
         return GpuExecution(step, examples, batch_size, self._obstacle)
 
     @property
-    def _twin(self) -> Trainer | None:
+    def _twin(self) -> TensorFlowTrainer | None:
         """Another trainer, whose compiled training this trainer can reuse."""
         for other in _compiled:
             same = other.task is self.task and other._spec == self._spec and other._gpu == self._gpu
@@ -288,7 +292,7 @@ class Trainer(KerasTrainer):
         return None
 
     @property
-    def _set_outside(self) -> list[Any]:
+    def _external_variables(self) -> list[Any]:
         """The variables that have a meaning outside the compiled training."""
         of_loop = [self._counter.variable, *([] if self._stopped is None else [self._stopped])]
         of_model = [*self._weights, *self._generators]
@@ -305,7 +309,7 @@ class Trainer(KerasTrainer):
         with BUILDING:
             return kind(self.plan.training, self._parameters, changed)
 
-    def _batch(self, examples: Batches, selection: Any) -> Batch:
+    def _batch(self, examples: TensorFlowBatches, selection: Any) -> Batch:
         """Returns the selected examples. If the model has a fixed batch size, the graph knows it,
         because the loop of a stateful layer must keep the shape of its state.
         """
@@ -330,12 +334,12 @@ class Trainer(KerasTrainer):
                 self._loss(part, training=False)
             return loss, gradients_of(tape, target, values)
 
-        loss, gradients = self._of_whole(batch, differentiate)
+        loss, gradients = self._batch_gradients(batch, differentiate)
         with stage.untrained_have_no_gradient():
             optimizer.apply(stage.spread(gradients, len(self._parameters)))
         return loss
 
-    def _of_whole(
+    def _batch_gradients(
         self, batch: Batch, differentiate: Callable[[Batch], tuple[Any, list[Any]]]
     ) -> tuple[Any, list[Any]]:
         """Returns the loss and the gradients of a batch, from its micro batches if it has any."""
@@ -347,7 +351,7 @@ class Trainer(KerasTrainer):
             loss, gradients = differentiate(part)
             return loss, gradients, self._divisor
 
-        return accumulated(with_divisor, batch, self._micro)
+        return accumulate_gradients(with_divisor, batch, self._micro)
 
     def _train_graph(self, early: list[AnyExecution], last: AnyExecution) -> Callable[..., Any]:
         stages = self._stages
@@ -406,7 +410,7 @@ class Trainer(KerasTrainer):
             function = tf.function(graph, autograph=False)
             return function.get_concrete_function(weights, indices, *inputs), execution
 
-    def _examples(self, part: str, trains: bool) -> Batches:
+    def _examples(self, part: str, trains: bool) -> TensorFlowBatches:
         """Returns the task's examples as tensors. The tensors are created once for all trainers of
         the process. trains: False if they are only evaluated.
         """
@@ -418,7 +422,7 @@ class Trainer(KerasTrainer):
                 made[key] = batches_for(self._gpu, self.task, part, trains, known)
             return made[key]
 
-    def _measured_examples(self, part: str, trains: bool) -> Batches:
+    def _measured_examples(self, part: str, trains: bool) -> TensorFlowBatches:
         """Returns the same as ``_examples``, but first adds one batch to the metrics. With this
         batch, the metrics create their variables, which must happen outside a graph.
         """
@@ -433,7 +437,7 @@ class Trainer(KerasTrainer):
         """Set the model to these weights and seeds, and reset the states of its layers."""
         for variable, value in zip(self._weights, weights, strict=True):
             variable.assign(value)
-        forget(self._model)
+        reset_recurrent_states(self._model)
         if seeds is not None:
             for i, generator in enumerate(self._generators):
                 generator.assign(tf.cast(seeds[i], generator.dtype))
@@ -449,7 +453,7 @@ class Trainer(KerasTrainer):
         """Returns the task's loss of the predictions, including regularisation."""
         x, y, weight = batch
         y = targets_or_none(y)
-        of_steps = along(weight, predicted)
+        of_steps = broadcast_weights(weight, predicted)
         loss = self._model.compute_loss(x, y, predicted, of_steps, training=training)
         if self._micro and training:
             self._divisor = divisor_of(self._model, y, predicted, of_steps)
@@ -484,7 +488,7 @@ class Trainer(KerasTrainer):
                 return loss, tape.gradient(loss, values)
 
             def step(batch: Any) -> Any:
-                loss, gradients = self._of_whole(self._batch(examples, batch), differentiate)
+                loss, gradients = self._batch_gradients(self._batch(examples, batch), differentiate)
                 for total, found in zip(sums, gradients, strict=True):
                     if found is not None:
                         size = tf.cast(size_of(batch), total.dtype)

@@ -14,14 +14,14 @@ from collections.abc import Sequence
 from functools import cache
 from pathlib import Path
 
-from fluffle.worker.engines.gpu_records import Records
+from fluffle.worker.engines.gpu_records import GpuRecords
 
 _TAKES_S = 300.0
 _TRIAL = (sys.executable, "-P", str(Path(__file__).with_name("xla_trial.py")))
 #: These variables decide which compiler and libraries XLA finds.
 _VARIABLES = ("XLA_FLAGS", "TF_XLA_FLAGS", "LD_LIBRARY_PATH", "PATH")
 #: A record counts as long as its object exists.
-_published: list[Records] = []
+_published: list[GpuRecords] = []
 
 
 @cache
@@ -31,7 +31,7 @@ def xla_failure(version: str, trial: tuple[str, ...] = _TRIAL) -> str:
     version: that of TensorFlow. trial: the command that tries XLA.
     """
     set_up = [version, *trial, *(os.environ.get(name) for name in _VARIABLES)]
-    records = Records("xla", wait_s=2 * _TAKES_S)
+    records = GpuRecords("xla", wait_s=2 * _TAKES_S)
     with records.locked() as others:
         for other in others:
             if other["set_up"] == set_up:

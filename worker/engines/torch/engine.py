@@ -11,9 +11,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fluffle.schemas import Experiment, Plan, Tensors
-from fluffle.schemas.metadata.provenance import Trial
+from fluffle.schemas.metadata.provenance import TaskFingerprint
 from fluffle.worker.checks.clients import check_clients
-from fluffle.worker.engines.interface import IMPORTING, Engine, of_other_framework
+from fluffle.worker.engines.interface import IMPORTING, Engine, wrong_framework_error
 from fluffle.worker.engines.model_files import names_adapter
 from fluffle.worker.tasks.named_arrays import STATE_DICT_FILES
 from fluffle.worker.tasks.registry import load_task, users_code
@@ -85,12 +85,12 @@ class TorchEngine(Engine):
 
     def make_trainer(self, plan: Plan) -> TorchTrainer:
         with IMPORTING:
-            from fluffle.worker.engines.torch.device.error_hints import naming_remedies
+            from fluffle.worker.engines.torch.device.error_hints import explain_gpu_errors
             from fluffle.worker.engines.torch.trainer import TorchTrainer
-        with naming_remedies(), users_code(load_task(plan)):
+        with explain_gpu_errors(), users_code(load_task(plan)):
             return TorchTrainer(plan)
 
-    def trial(self, plan: Plan) -> Trial | None:
+    def trial(self, plan: Plan) -> TaskFingerprint | None:
         from fluffle.worker.engines.torch.checks.task_fingerprint import trial_of
         from fluffle.worker.engines.torch.device.memory import free_unused
 
@@ -112,9 +112,9 @@ class TorchEngine(Engine):
 
         state: the state of a client, for this client's own model.
         """
-        from fluffle.worker.engines.torch.model.files import loaded
+        from fluffle.worker.engines.torch.model.files import load_weights
 
-        return loaded(plan, weights, state).model
+        return load_weights(plan, weights, state).model
 
     def predict(self, model: nn.Module, task: Task | None, x: NDArray[np.float32]) -> Any:
         from fluffle.worker.engines.torch.model.inference import outputs_of
@@ -131,21 +131,21 @@ class TorchEngine(Engine):
     def save_trained(
         self, plan: Plan, weights: Tensors, state: Tensors | None, folder: Path, prefix: str = ""
     ) -> Path:
-        from fluffle.worker.engines.torch.model.files import loaded, save_trained
+        from fluffle.worker.engines.torch.model.files import load_weights, save_trained
 
-        return save_trained(loaded(plan, weights, state), state, folder, prefix)
+        return save_trained(load_weights(plan, weights, state), state, folder, prefix)
 
     def save_adapter(self, plan: Plan, weights: Tensors, state: Tensors | None, path: Path) -> None:
-        from fluffle.worker.engines.torch.model.files import loaded, save_adapter
+        from fluffle.worker.engines.torch.model.files import load_weights, save_adapter
 
-        save_adapter(loaded(plan, weights, state), state, path)
+        save_adapter(load_weights(plan, weights, state), state, path)
 
     def confusion(self, model: None, plan: Plan, weights: Tensors) -> NDArray[np.int64] | None:
         return self.make_trainer(plan).confusion(weights)
 
     def initial(self, plan: Plan, path: Path) -> InitialWeights:
         if path.suffix not in STATE_DICT_FILES and not names_adapter(path):
-            raise of_other_framework(plan, path, "a state_dict (.safetensors or .pt)")
+            raise wrong_framework_error(plan, path, "a state_dict (.safetensors or .pt)")
         return _from_state_dict(plan, path)
 
     def initial_of_arrays(self, plan: Plan, arrays: Mapping[str, Any]) -> InitialWeights:
@@ -155,7 +155,7 @@ class TorchEngine(Engine):
 
 
 def _from_state_dict(plan: Plan, source: Path | Mapping[str, Any]) -> InitialWeights:
-    from fluffle.worker.engines.torch.model.files import initial
+    from fluffle.worker.engines.torch.model.files import initial_from_file
 
     with users_code(load_task(plan)):
-        return initial(plan, source)
+        return initial_from_file(plan, source)

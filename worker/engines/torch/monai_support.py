@@ -16,7 +16,7 @@ from torch.utils.data import ConcatDataset, Subset
 from fluffle.base.logs import WarnOnce
 from fluffle.schemas import UserError
 from fluffle.schemas.metrics.criterion import DEFINED
-from fluffle.worker.metrics.accumulator import naming, numbers_in
+from fluffle.worker.metrics.accumulator import numbers_in, wrap_metric_errors
 
 #: These reductions keep a value for each example.
 _OF_EACH = ("none", "mean_channel", "sum_channel")
@@ -42,7 +42,7 @@ class Cumulative:
         self._reduction = getattr(metric, "reduction", None)
         self._name = name
         self._is_valid = True
-        with naming(name):
+        with wrap_metric_errors(name):
             self._metric = copy.deepcopy(metric)
             self._metric.reset()
             if self._reduction in _OF_EACH:
@@ -50,7 +50,7 @@ class Cumulative:
 
     def add(self, outputs: Any, y: Any) -> None:
         """Add a batch. Raises: UserError if the metric fails."""
-        with naming(self._name), torch.no_grad():
+        with wrap_metric_errors(self._name), torch.no_grad():
             self._is_valid &= _takes(self._metric, outputs, y)
             each = self._metric(outputs, y)
         if self._reduction in _OF_EACH and torch.is_tensor(each) and each.shape[1:].numel() > 1:
@@ -68,7 +68,7 @@ class Cumulative:
     def values(self) -> dict[str, float]:
         """Returns the results by name. Raises: UserError if the metric fails."""
         metric = self._metric
-        with naming(self._name):
+        with wrap_metric_errors(self._name):
             found = numbers_in(self._name, self._plain(metric.aggregate()))
             kept = metric.get_buffer() if hasattr(metric, "get_buffer") else None
         if not self._is_valid:

@@ -30,7 +30,7 @@ def view_of(tensor: torch.Tensor) -> NDArray[Any]:
     return array
 
 
-def shown(value: Any) -> str:
+def describe_value(value: Any) -> str:
     """Returns a tensor's dtype and shape for a message, or another value's type."""
     if not isinstance(value, torch.Tensor):
         return type(value).__name__

@@ -12,51 +12,51 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from fluffle.base.global_random import seeded
+from fluffle.base.global_random import temporary_seed
 from fluffle.schemas import Plan, Tensors, UserError
 from fluffle.schemas.metrics.client_spread import MEASURES
-from fluffle.schemas.tensors import Array, group, not_finite, spec, tensors_sha256
-from fluffle.worker.data.nested_arrays import labels_of, mapped
-from fluffle.worker.engines.torch.contract.probe import Probe
-from fluffle.worker.engines.torch.contract.resolution import resolved
-from fluffle.worker.engines.torch.data.batches import Batches, TorchBatch
+from fluffle.schemas.tensors import Array, first_non_finite, group, spec, tensors_sha256
+from fluffle.worker.data.nested_arrays import labels_of, map_structure
+from fluffle.worker.engines.torch.contract.probe import TaskProbe
+from fluffle.worker.engines.torch.contract.resolution import resolve_task
+from fluffle.worker.engines.torch.data.batches import TorchBatch, TorchBatches
 from fluffle.worker.engines.torch.data.sampling import EpochSampler
-from fluffle.worker.engines.torch.device.error_hints import naming_remedies
+from fluffle.worker.engines.torch.device.error_hints import explain_gpu_errors
 from fluffle.worker.engines.torch.device.selection import device, on_one_core, use_one_core
 from fluffle.worker.engines.torch.device.task_tensors import move_members
 from fluffle.worker.engines.torch.device.transfers import arrays_of, tensors_on
 from fluffle.worker.engines.torch.lightning_counters import Counters
 from fluffle.worker.engines.torch.model.weights import new_weights
 from fluffle.worker.engines.torch.monai_support import can_be_joined
-from fluffle.worker.engines.torch.step.algorithm_calls import Calls
-from fluffle.worker.engines.torch.step.forward_and_loss import Objective, Result
-from fluffle.worker.engines.torch.step.metric_meter import Meter
+from fluffle.worker.engines.torch.step.algorithm_calls import AlgorithmCalls
+from fluffle.worker.engines.torch.step.forward_and_loss import Objective, StepResult
+from fluffle.worker.engines.torch.step.metric_meter import MetricMeter
 from fluffle.worker.engines.torch.step.micro_batches import MicroBatches, Parts
 from fluffle.worker.engines.torch.step.optimizers import (
     LOSS_SCALES,
     GradientOverflow,
-    LocalOptimizer,
+    TorchOptimizer,
 )
 from fluffle.worker.engines.torch.step.predictions import Mean
 from fluffle.worker.engines.torch.tensors import view_of
-from fluffle.worker.metrics.binary_scores import Scores
+from fluffle.worker.metrics.binary_scores import ScoreCollector
 from fluffle.worker.tasks.per_client_metrics import Indices
 from fluffle.worker.tasks.registry import users_code
 from fluffle.worker.tasks.torch.loaders import check_agrees
-from fluffle.worker.tasks.torch.task import TorchTask, loading_of, part_read
+from fluffle.worker.tasks.torch.task import TorchTask, loaded_part, loading_of
 from fluffle.worker.training.algorithms.base import Algorithm, Context, Given, OfBatch, check_shape
 from fluffle.worker.training.algorithms.registry import algorithms_code
-from fluffle.worker.training.confusion_matrix import counted
+from fluffle.worker.training.confusion_matrix import confusion_counts
 from fluffle.worker.training.interface import Job, TrainingResult
 from fluffle.worker.training.interrupt import TrainingStopped
-from fluffle.worker.training.message_size import check_fits
+from fluffle.worker.training.message_size import check_message_size
 from fluffle.worker.training.model_trainer import ModelTrainer, batches_of
-from fluffle.worker.training.progress import Steps, counting
+from fluffle.worker.training.progress import Steps, count_steps
 from fluffle.worker.training.seeds import Purpose
 from fluffle.worker.type_aliases import Gradient
 
 Stop = Callable[[], bool] | None
-ContextOf = Callable[[Calls], Context]
+ContextOf = Callable[[AlgorithmCalls], Context]
 
 
 class TorchTrainer(ModelTrainer):
@@ -77,22 +77,22 @@ class TorchTrainer(ModelTrainer):
         self.metrics = self._as_stated.metrics
         self._travel = self.weights.travel
         self._parameters = self.weights.parameters
-        check_fits(spec(self.initial()), lambda: self.weights.keys, self._copies)
+        check_message_size(spec(self.initial()), lambda: self.weights.keys, self._copies)
         # The trainable weights come first.
         named = dict(zip(self.weights.keys.values(), self._parameters, strict=False))
-        self._optimizer = LocalOptimizer(
+        self._optimizer = TorchOptimizer(
             plan.training, named, scales_loss=self.task.mixed_precision == "float16"
         )
         _ = self._stages  # fail now if the phases of the algorithm do not fit
-        self._probes: dict[tuple[str, bool], Probe] = {}
+        self._probes: dict[tuple[str, bool], TaskProbe] = {}
         #: The hash of the weights that were measured last, and the result of each single example.
-        self._singles: tuple[str, dict[object, Meter]] = "", {}
+        self._singles: tuple[str, dict[object, MetricMeter]] = "", {}
 
     def initial(self) -> Tensors:
         """Returns the weights of version 0, which depend only on the plan's seed."""
         return self.weights.travel.initial()
 
-    @naming_remedies()
+    @explain_gpu_errors()
     def train(self, base: Tensors, job: Job, stop: Stop = None) -> TrainingResult:
         """As ``LocalTrainer.train``. ``stop`` is called before each batch.
 
@@ -118,27 +118,27 @@ class TorchTrainer(ModelTrainer):
     def _batch_size(self, part: str, training: bool) -> int:
         """Returns how many examples the model gets at once."""
         own = None if training else self.plan.evaluation.examples_at_once
-        if part != "dataset" and (loader := part_read(self.task, part).loader):
+        if part != "dataset" and (loader := loaded_part(self.task, part).loader):
             check_agrees(part, "evaluation.examples_at_once", own, loader.batch_size)
             return loader.batch_size
         if not (training or own):
             with suppress(Exception):  # a site may have no test examples
-                loader = part_read(self.task, "test").loader
+                loader = loaded_part(self.task, "test").loader
                 own = 1 if loader and loader.batch_size == 1 else None
         return own or self.plan.training.micro_batch_size or self.plan.training.batch_size
 
-    def prepared(self, part: str, training: bool) -> Probe:
+    def prepared(self, part: str, training: bool) -> TaskProbe:
         """Returns the objective and the batches for trainings or evaluations with ``dataset()``,
         ``test()`` or ``validation()``. The first call may change the model's weights.
         """
         if (part, training) not in self._probes:
-            batches = Batches(self.task, part, device(), self.model, training)
+            batches = TorchBatches(self.task, part, device(), self.model, training)
             size = self._batch_size(part, training)
             # A method of the trainer would make a circle, which keeps a dropped model on the GPU.
             reset = self.weights.reset
-            probe = Probe(self._as_stated, batches, training, size, self.plan.seed, reset)
+            probe = TaskProbe(self._as_stated, batches, training, size, self.plan.seed, reset)
             with users_code(self.task):
-                self._probes[part, training] = probe.under(resolved(probe))
+                self._probes[part, training] = probe.under(resolve_task(probe))
         return self._probes[part, training]
 
     def _train(
@@ -170,10 +170,10 @@ class TorchTrainer(ModelTrainer):
         probe = self.prepared("dataset", training=True)
         context_of = self._contexts(whole, given, sums)
         epochs: list[Indices] = []
-        meter = Meter(probe.objective, self.metrics.of_training)
-        with seeded(int(rng.integers(2**63))), torch.enable_grad(), users_code(self.task):
+        meter = MetricMeter(probe.objective, self.metrics.of_training)
+        with temporary_seed(int(rng.integers(2**63))), torch.enable_grad(), users_code(self.task):
             self.weights.prepare(whole, training=True)
-            with counting(Steps()) as steps:
+            with count_steps(Steps()) as steps:
                 for still, chosen, is_last in self._epochs_of(indices, job, rng):
                     epochs.append(chosen)
                     with self.weights.holding(still) if still else nullcontext():
@@ -181,27 +181,27 @@ class TorchTrainer(ModelTrainer):
                         for position, parts in enumerate(batches):
                             if stop is not None and stop():
                                 raise TrainingStopped
-                            calls = Calls(probe.objective, position)
+                            calls = AlgorithmCalls(probe.objective, position)
                             self._step(parts, calls, context_of, meter if is_last else None)
             metrics = meter.values()
         self.weights.check_frozen()
         state = self._optimizer.kept(purpose)
         added = {name: view_of(total) for name, total in sums.items()}
         tensors = self.weights.read()
-        if not math.isfinite(metrics.get("loss", 0.0)) or not_finite(self._outward(tensors)):
+        if not math.isfinite(metrics.get("loss", 0.0)) or first_non_finite(self._outward(tensors)):
             self._check_inputs("dataset", indices, {"loss": math.nan})
             if not self._optimizer.skips_steps:
                 self._check_batches(probe, epochs)
             self._optimizer.check_epsilon()
         return TrainingResult(tensors, len(indices), metrics, state=state, sums=added)
 
-    def _check_batches(self, probe: Probe, epochs: list[Indices]) -> None:
+    def _check_batches(self, probe: TaskProbe, epochs: list[Indices]) -> None:
         """Raises: UserError if a batch also gives NaN with weights that no step has changed."""
         probe.reset(True)
         steps = (
             parts for chosen in epochs for parts in self._training_batches(probe.batches, chosen)
         )
-        with seeded(self.plan.seed), torch.enable_grad(), users_code(self.task):
+        with temporary_seed(self.plan.seed), torch.enable_grad(), users_code(self.task):
             for parts in steps:
                 self._optimizer.clear()
                 means = self._add_gradients(probe.objective, parts, 1.0)
@@ -232,7 +232,7 @@ class TorchTrainer(ModelTrainer):
             yield last.still, self.sampler.epoch(indices, rng), False
         yield last.still, self.sampler.epoch(indices, rng)[:of_last], True
 
-    def _training_batches(self, batches: Batches, indices: Indices) -> Iterator[Parts]:
+    def _training_batches(self, batches: TorchBatches, indices: Indices) -> Iterator[Parts]:
         """Yields the batch of each step, as a list of its micro batches."""
         whole = self.plan.training.batch_size
         micro = self.plan.training.micro_batch_size
@@ -246,7 +246,9 @@ class TorchTrainer(ModelTrainer):
         x = self.task.augment(batch.x)
         return size, batch if x is batch.x else batch._replace(x=x)
 
-    def _step(self, parts: Parts, calls: Calls, context_of: ContextOf, meter: Meter | None) -> None:
+    def _step(
+        self, parts: Parts, calls: AlgorithmCalls, context_of: ContextOf, meter: MetricMeter | None
+    ) -> None:
         """Apply one step of the optimizer. meter: gets the algorithm's loss of each part."""
         objective, position = calls.objective, calls.position
         # A correction afterwards would also change the gradient of an algorithm's own terms.
@@ -255,7 +257,7 @@ class TorchTrainer(ModelTrainer):
         micro = MicroBatches(objective, parts, divisor)
         self._optimizer.clear()
         for size, batch in micro:
-            of_part = Calls(objective, position, micro.weighed)
+            of_part = AlgorithmCalls(objective, position, micro.weighted_loss)
             with objective.forward_pass(size), algorithms_code(self._algorithm):
                 loss = self._algorithm.loss(self.model, cast(Any, batch), context_of(of_part))
             if meter and not of_part.result:  # the metrics need the batch's outputs
@@ -267,7 +269,7 @@ class TorchTrainer(ModelTrainer):
             if meter and of_part.result:
                 meter.add(size, of_part.result._replace(batch=batch, loss=loss))
         changes = type(self._algorithm).gradients is not Algorithm.gradients
-        change = partial(self._changed, context_of(calls)) if changes else None
+        change = partial(self._adjust_gradients, context_of(calls)) if changes else None
         self._optimizer.apply(change, 1.0 if has_terms else micro.correction)
 
     def _add_gradients(self, objective: Objective, parts: Parts, factor: float) -> list[Mean]:
@@ -276,7 +278,7 @@ class TorchTrainer(ModelTrainer):
         losses = []
         for size, batch in micro:
             result = objective.result(batch, size)
-            loss = micro.weighed(result)
+            loss = micro.weighted_loss(result)
             if loss.requires_grad:
                 (loss * factor * micro.share).backward()
             losses.append(objective.mean_loss(result, size))
@@ -293,7 +295,9 @@ class TorchTrainer(ModelTrainer):
                 total += float(objective.mean_loss(result, size).weight)
         return total
 
-    def _changed(self, context: Context, gradients: Sequence[Gradient]) -> Sequence[Gradient]:
+    def _adjust_gradients(
+        self, context: Context, gradients: Sequence[Gradient]
+    ) -> Sequence[Gradient]:
         with algorithms_code(self._algorithm):
             return self._algorithm.gradients(gradients, context)
 
@@ -331,9 +335,9 @@ class TorchTrainer(ModelTrainer):
         whole = self._checked(whole)
         for parameter in self._parameters:
             parameter.grad = torch.zeros_like(parameter)
-        with seeded(int(rng.integers(2**63))), torch.enable_grad(), users_code(self.task):
+        with temporary_seed(int(rng.integers(2**63))), torch.enable_grad(), users_code(self.task):
             self.weights.prepare(whole, training=True)
-            with counting(Steps()) as steps:
+            with count_steps(Steps()) as steps:
                 for parts in steps.of(self._training_batches(probe.batches, indices)):
                     share = sum(size for size, _ in parts) / len(indices)
                     self._add_gradients(probe.objective, parts, share)
@@ -355,41 +359,43 @@ class TorchTrainer(ModelTrainer):
     def _apply(self, function: OfBatch, whole: Tensors, part: str, indices: Indices) -> list[Any]:
         probe = self.prepared(part, training=False)
         results = []
-        with seeded(self.plan.seed), torch.no_grad(), counting(Steps()) as steps:
+        with temporary_seed(self.plan.seed), torch.no_grad(), count_steps(Steps()) as steps:
             self.weights.prepare(self._checked(whole), training=False)
             self.weights.evaluated = None  # the function may change the model
             for size, batch in steps.of(probe.batches.of(indices, probe.size)):
                 with probe.objective.forward_pass(size):
                     result = function(self.model, self.task.preprocess(batch.x), batch.y)
-                results.append(mapped(_as_array, result))
+                results.append(map_structure(_as_array, result))
         return results
 
-    def _collect(self, weights: Tensors, scores: Scores) -> None:
+    def _collect(self, weights: Tensors, scores: ScoreCollector) -> None:
         self.measure({"scores": scores}, weights, "test", self._test_indices)
 
-    @naming_remedies()
+    @explain_gpu_errors()
     def measure(
         self, over_all: Mapping[str, Any], weights: Tensors, part: str, indices: Indices
     ) -> dict[str, float]:
         """Returns the loss, the metrics of a batch, and these metrics over all examples."""
         use_one_core()
         probe = self.prepared(part, training=False)
-        meter = Meter(probe.objective, over_all)
-        with seeded(self.plan.seed), torch.no_grad(), users_code(self.task):
+        meter = MetricMeter(probe.objective, over_all)
+        with temporary_seed(self.plan.seed), torch.no_grad(), users_code(self.task):
             if weights is not self.weights.evaluated:  # by client, a model is measured many times
                 self.weights.prepare(weights, training=False)
-            with counting(Steps()) as steps:
+            with count_steps(Steps()) as steps:
                 if probe.size == 1 and over_all and all(map(can_be_joined, over_all.values())):
-                    for single in steps.of(self._each(over_all, weights, probe, indices)):
+                    for single in steps.of(
+                        self._per_example_results(over_all, weights, probe, indices)
+                    ):
                         meter.join(single)
                 else:
-                    for size, result in steps.of(self._evaluating(probe, indices)):
+                    for size, result in steps.of(self._evaluate_batches(probe, indices)):
                         meter.add(size, result)
             return meter.values()
 
-    def _each(
-        self, over_all: Mapping[str, Any], weights: Tensors, probe: Probe, indices: Indices
-    ) -> Iterator[Meter]:
+    def _per_example_results(
+        self, over_all: Mapping[str, Any], weights: Tensors, probe: TaskProbe, indices: Indices
+    ) -> Iterator[MetricMeter]:
         """Yields the result of each example. An interval measures many parts of the examples, and
         a whole scan takes too long to predict again for each part.
         """
@@ -399,13 +405,15 @@ class TorchTrainer(ModelTrainer):
         for one in batches_of(indices, size=1):
             key = probe.batches.part, int(one[0]), *over_all
             if key not in known:
-                meter = Meter(probe.objective, over_all)
-                with seeded(self.plan.seed + int(one[0])):
-                    meter.add(*next(self._evaluating(probe, one)))
+                meter = MetricMeter(probe.objective, over_all)
+                with temporary_seed(self.plan.seed + int(one[0])):
+                    meter.add(*next(self._evaluate_batches(probe, one)))
                 known[key] = meter
             yield known[key]
 
-    def _evaluating(self, probe: Probe, indices: Indices) -> Iterator[tuple[int, Result]]:
+    def _evaluate_batches(
+        self, probe: TaskProbe, indices: Indices
+    ) -> Iterator[tuple[int, StepResult]]:
         """Yields the size and the result of each batch of an evaluation."""
         drops_last = (probe.batches.source.loader or loading_of(self.task)).drop_last
         for size, batch in probe.batches.of(indices, probe.size):
@@ -417,17 +425,17 @@ class TorchTrainer(ModelTrainer):
                 return  # the model takes only whole batches
             yield size, result
 
-    @naming_remedies()
+    @explain_gpu_errors()
     def confusion(self, weights: Tensors) -> NDArray[np.int64] | None:
         """Returns the confusion matrix of a version, as ``confusion.confusion`` does."""
         true, predicted = [], []
-        with on_one_core(), seeded(self.plan.seed), torch.no_grad():
+        with on_one_core(), temporary_seed(self.plan.seed), torch.no_grad():
             probe = self.prepared("test", training=False)
             if probe.objective.resolved.outputs_kind not in ("classes", "class_probabilities"):
                 return None
             self.weights.prepare(self._checked(self._whole_of(weights)), training=False)
             # The labels are those of the batch, because a collate may sort its items.
-            for _, result in self._evaluating(probe, self._test_indices):
+            for _, result in self._evaluate_batches(probe, self._test_indices):
                 batch, outputs = result.batch, result.outputs
                 if not (isinstance(batch.y, torch.Tensor) and isinstance(outputs, torch.Tensor)):
                     return None
@@ -437,7 +445,7 @@ class TorchTrainer(ModelTrainer):
                 true.append(labels)
                 predicted.append(view_of(outputs.argmax(1)))
         pairs = np.concatenate(true), np.concatenate(predicted)
-        return counted(*pairs, outputs.shape[1], probe.objective.resolved.ignored)
+        return confusion_counts(*pairs, outputs.shape[1], probe.objective.resolved.ignored)
 
 
 def _as_array(value: Any) -> Any:

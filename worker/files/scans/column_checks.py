@@ -9,9 +9,9 @@ from itertools import product
 import numpy as np
 
 from fluffle.schemas.tables.columns import DeclaredColumn
-from fluffle.worker.files.reading_summary import several, some
+from fluffle.worker.files.reading_summary import format_count, format_names
 from fluffle.worker.files.scans.scan_statistics import MISSING, Fault, ScanFacts, sizes_text
-from fluffle.worker.files.study_columns.column_matching import MAX_LEFT_OUT, ColumnFit
+from fluffle.worker.files.study_columns.column_matching import MAX_LEFT_OUT, ColumnMatch
 
 #: Headers round their numbers: grids may be this share of a voxel apart, and spacings this share.
 _SAME_PLACE = 0.1
@@ -28,8 +28,8 @@ def fault_of(column: DeclaredColumn, own: ScanFacts, grid: ScanFacts | None) -> 
     if own.channels != channels:
         return Fault(f"with other channels than the study's {channels}", f"has {own.channels}")
     if column.labels and (others := sorted({*own.counts} - {*column.labels.values()})):
-        declared = some([*map(str, column.labels.values())])
-        found = some([f"{value:.8g}" for value in others], 4)
+        declared = format_names([*map(str, column.labels.values())])
+        found = format_names([f"{value:.8g}" for value in others], 4)
         return Fault(f"with other labels than {declared}", f"has {found}")
     if column.spacing:
         low, high = column.spacing
@@ -52,30 +52,30 @@ def _other_grid(own: ScanFacts, other: ScanFacts) -> str:
     return "" if apart <= _SAME_PLACE * min(other.spacing) else f"is up to {apart:.3g} mm away"
 
 
-def files_fit(
+def match_file_column(
     column: DeclaredColumn, names: Sequence[str], found: Sequence[ScanFacts | Fault]
-) -> ColumnFit:
+) -> ColumnMatch:
     """Returns how a column fits. Any number of files may be missing, but few may be wrong."""
     usable = {row: one for row, one in enumerate(found) if isinstance(one, ScanFacts)}
     faults = defaultdict(list)
     for name, one in zip(names, found, strict=True):
         if isinstance(one, Fault):
             faults[one.kind].append(f"{name} ({one.detail})" if one.detail else name)
-    parts = [f"{len(own):,} {kind}: {some(own, _NAMED)}" for kind, own in faults.items()]
+    parts = [f"{len(own):,} {kind}: {format_names(own, _NAMED)}" for kind, own in faults.items()]
     text = "; ".join([", ".join(_summary(column, [*usable.values()])), *parts])
     listed = [f"{name}: {kind}" for kind, own in faults.items() for name in own]
     present = len(found) - len(faults[MISSING.kind])
     if not present:
-        return ColumnFit(column, f"{text}. Paths begin in the data's folder.", faults=listed)
+        return ColumnMatch(column, f"{text}. Paths begin in the data's folder.", faults=listed)
     if present - len(usable) > MAX_LEFT_OUT * present:
         remedy = f"At most {MAX_LEFT_OUT:.0%} of the files may be wrong. Correct or remove them."
-        return ColumnFit(column, f"{text}. {remedy}", faults=listed)
+        return ColumnMatch(column, f"{text}. {remedy}", faults=listed)
     figures = defaultdict(lambda: np.full(len(found), np.nan, np.float32))  # type: ignore[var-annotated]
     for row, facts in usable.items():
         for name, value in _figures(column, facts):
             figures[f"{column.name}: {name}"][row] = value
     left_out = np.delete(np.arange(len(found)), [*usable])
-    return ColumnFit(column, text, np.array(names, object), left_out, listed, dict(figures))
+    return ColumnMatch(column, text, np.array(names, object), left_out, listed, dict(figures))
 
 
 def _figures(column: DeclaredColumn, facts: ScanFacts) -> Iterator[tuple[str, float]]:
@@ -89,12 +89,12 @@ def _figures(column: DeclaredColumn, facts: ScanFacts) -> Iterator[tuple[str, fl
 
 
 def _summary(column: DeclaredColumn, usable: Sequence[ScanFacts]) -> Iterator[str]:
-    yield several(len(usable), f"usable {column.file}")
+    yield format_count(len(usable), f"usable {column.file}")
     if not usable:
         return
     if labels := column.labels:
         counts = {name: sum(labels[name] in one.counts for one in usable) for name in labels}
-        yield some([f"{name} in {count:,}" for name, count in counts.items()], 12)
+        yield format_names([f"{name} in {count:,}" for name, count in counts.items()], 12)
         return
     yield f"size {_span([one.upright(one.shape) for one in usable])}"
     if column.file == "volume":

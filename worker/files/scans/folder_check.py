@@ -10,14 +10,14 @@ import numpy as np
 from fluffle.schemas import UserError
 from fluffle.schemas.metadata.column_mapping import TableMapping
 from fluffle.schemas.tables.columns import Columns, grid_of, group_of
-from fluffle.worker.files.reading_summary import several, some
-from fluffle.worker.files.scans.column_checks import fault_of, files_fit
+from fluffle.worker.files.reading_summary import format_count, format_names
+from fluffle.worker.files.scans.column_checks import fault_of, match_file_column
 from fluffle.worker.files.scans.listing import Listing
 from fluffle.worker.files.scans.scan_statistics import Fault, ScanFacts, facts_of_file
-from fluffle.worker.files.study_columns.column_matching import Fit, undeclared
+from fluffle.worker.files.study_columns.column_matching import TableMatch, undeclared_notes
 
 
-class FolderFit(Fit):
+class FolderMatch(TableMatch):
     """``file`` is the folder in which the paths begin."""
 
     @property
@@ -30,14 +30,14 @@ class FolderFit(Fit):
         patients = len(np.unique(groups))
         complete = patients - len(np.unique(np.delete(groups, kept)))
         return (
-            f"{self.file} fits: {complete:,} of {several(patients, 'patient')} are complete, and "
-            f"the study uses {len(kept):,} of {several(self.rows, 'example')}."
+            f"{self.file} fits: {complete:,} of {format_count(patients, 'patient')} are complete, "
+            f"and the study uses {len(kept):,} of {format_count(self.rows, 'example')}."
         )
 
 
-def fit_of_folder(
+def match_folder(
     folder: Path, columns: Columns, mapping: TableMapping, progress: Callable[[int, int], None]
-) -> Fit:
+) -> TableMatch:
     """Reads every file. Raises: UserError if the mapping gives no complete example."""
     if not folder.is_dir():
         raise UserError(
@@ -51,23 +51,23 @@ def fit_of_folder(
     found: dict[str, list[ScanFacts | Fault]] = {name: [] for name in names}
     for row in range(count):
         progress(row, count)
-        for name, one in _checked(folder, columns, {n: own[row] for n, own in names.items()}):
+        for name, one in _check_files(folder, columns, {n: own[row] for n, own in names.items()}):
             found[name].append(one)
     progress(count, count)
     for column in filter(lambda one: one.file, columns):
         shown = [name or "an empty cell" for name in names[column.name]]
-        fits[column.name] = files_fit(column, shown, found[column.name])
-    notes = [*listing.notes, *undeclared(mapping, [*fits, *listing.placeholders])]
+        fits[column.name] = match_file_column(column, shown, found[column.name])
+    notes = [*listing.notes, *undeclared_notes(mapping, [*fits, *listing.placeholders])]
     if (groups := fits[group_of(columns)].values) is not None:
         notes += _shared(names, groups.tolist())
-    fit = FolderFit(folder, [fits[one.name] for one in columns], count, notes)
+    fit = FolderMatch(folder, [fits[one.name] for one in columns], count, notes)
     if not (fit.misfits or len(fit.kept)):
         texts = " ".join(f"{name}: {fits[name].text}." for name in names)
         raise UserError(f"{folder} has no complete example. {texts}")
     return fit
 
 
-def _checked(
+def _check_files(
     folder: Path, columns: Columns, files: Mapping[str, str]
 ) -> Iterator[tuple[str, ScanFacts | Fault]]:
     """Yields the result for each file of one example."""
@@ -89,4 +89,4 @@ def _shared(names: Mapping[str, Sequence[str]], groups: Sequence[str]) -> Iterat
         pairs = [*zip(files, groups, strict=True)]
         last = dict(pairs)
         if twice := sorted({file for file, group in pairs if file and last[file] != group}):
-            yield f"several patients have the same {column}: {some(twice, 3)}"
+            yield f"several patients have the same {column}: {format_names(twice, 3)}"

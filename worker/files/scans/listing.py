@@ -16,19 +16,19 @@ import pyarrow as pa
 from fluffle.schemas import UserError
 from fluffle.schemas.metadata.column_mapping import TableMapping
 from fluffle.schemas.tables.columns import Columns, DeclaredColumn
-from fluffle.worker.files.reading_summary import several, some
-from fluffle.worker.files.scans.path_patterns import Layout, Row, joined
+from fluffle.worker.files.reading_summary import format_count, format_names
+from fluffle.worker.files.scans.path_patterns import PathPattern, ScanRow, outer_join
 from fluffle.worker.files.scans.scan_statistics import CONVERT, is_dicom, is_inside
 from fluffle.worker.files.study_columns.column_matching import (
-    ColumnFit,
-    fits_in,
+    ColumnMatch,
     has_column,
+    match_columns,
     notes_of,
-    table_in,
+    open_table,
 )
 from fluffle.worker.files.table_formats.sheet import Sheet, only_features
 from fluffle.worker.files.table_parsing import arrow_columns
-from fluffle.worker.files.table_parsing.column_values import Column
+from fluffle.worker.files.table_parsing.column_values import ColumnReader
 from fluffle.worker.files.table_parsing.file_table import FileTable
 from fluffle.worker.files.table_parsing.source_files import tables_in
 
@@ -44,7 +44,7 @@ class Listing:
         self._mapping = mapping
         self._cells = [one for one in columns if not one.file]
         self._layouts = {
-            one.name: Layout(one.name, pattern)
+            one.name: PathPattern(one.name, pattern)
             for one in columns
             if one.file and (pattern := mapping.of(one.name).path) is not None
         }
@@ -76,7 +76,8 @@ class Listing:
         if not self._is_in_table(column.name):
             raise UserError(
                 f"{table.source} has no column {self._own(column.name)!r}, only "
-                f"{some(table.sheet.names, 20)}. In the mapping, give {column.name} the name of a "
+                f"{format_names(table.sheet.names, 20)}. In the mapping, give {column.name} the "
+                "name of a "
                 'column with paths, or a layout such as path = "scans/{patient}.nii.gz".'
             )
         whole = table.sheet.columns[table.place_of(self._own(column.name))]
@@ -89,17 +90,17 @@ class Listing:
         spellings = path, normalize("NFC", path), normalize("NFD", path)
         return next((one for one in spellings if os.path.exists(self._folder / one)), path)
 
-    def cell_fits(self) -> list[ColumnFit]:
+    def cell_fits(self) -> list[ColumnMatch]:
         """Returns how the columns without files fit, with a value for each row."""
         named = [one for one in self._cells if one.name in self.placeholders - {*self._keys}]
         rest = [one for one in self._cells if one not in named]
         if self._table is None:
             return [self._of_placeholder(one) for one in self._cells]
         places = [row.in_table or 0 for row in self.rows]
-        fits = [_at(one, places) for one in fits_in(self._table, rest, self._mapping)]
+        fits = [_at(one, places) for one in match_columns(self._table, rest, self._mapping)]
         return [*fits, *map(self._of_placeholder, named)]
 
-    def _of_placeholder(self, column: DeclaredColumn) -> ColumnFit:
+    def _of_placeholder(self, column: DeclaredColumn) -> ColumnMatch:
         # A row without this placeholder lacks a file, and is left out for this reason.
         cells = [row.keys.get(column.name) for row in self.rows]
         known = [*filter(None, cells)] or [""]
@@ -110,7 +111,7 @@ class Listing:
             has_only_examples=True,
         )
         table = FileTable("the paths", sheet, only_features((), self._mapping.decimal))
-        (fit,) = fits_in(table, [column], self._mapping)
+        (fit,) = match_columns(table, [column], self._mapping)
         return _at(fit, (np.cumsum([*map(bool, cells)]) - 1).tolist())
 
     def _own(self, column: str) -> str:
@@ -127,16 +128,16 @@ class Listing:
             return None
         elif len(files := tables_in(self._folder)) != 1:
             raise UserError(
-                f"The study needs {some(wanted)}, and {self._folder} has "
-                f'{several(len(files), "table")}. In the mapping, name one with table = "…", or '
-                'give each column of files a layout, such as path = "scans/{patient}.nii.gz", '
+                f"The study needs {format_names(wanted)}, and {self._folder} has "
+                f'{format_count(len(files), "table")}. In the mapping, name one with table = "…", '
+                'or give each column of files a layout, such as path = "scans/{patient}.nii.gz", '
                 f"with the study's name for the patient. {self._contents()}"
             )
         if not is_inside(files[0], self._folder):
             raise UserError(f"The table {files[0]} must be inside the data, {self._folder}.")
-        return table_in(files[0], wanted, self._mapping)
+        return open_table(files[0], wanted, self._mapping)
 
-    def _joined(self) -> list[Row]:
+    def _joined(self) -> list[ScanRow]:
         rows = self._rows_of_table()
         known = {*self._keys}
         # A layout with more placeholders can link two others.
@@ -151,35 +152,37 @@ class Listing:
                     "other paths. If the table has another name for it, map this name, as in "
                     'patient = { name = "participant_id" }.'
                 )
-            rows = joined(rows, found, shared)
+            rows = outer_join(rows, found, shared)
             known.update(layout.names)
         if self._table is None:
             return rows
         if stray := [name for row in rows if row.in_table is None for name in row.files.values()]:
-            self._notes.append(f"left out, without a row in {self._table.source}: {some(stray, 4)}")
+            self._notes.append(
+                f"left out, without a row in {self._table.source}: {format_names(stray, 4)}"
+            )
         return [row for row in rows if row.in_table is not None]
 
-    def _rows_of_table(self) -> list[Row]:
+    def _rows_of_table(self) -> list[ScanRow]:
         if self._table is None:
             return []
         cells = {
-            name: Column.named(self._table, self._own(name)).identifiers("group").tolist()
+            name: ColumnReader.named(self._table, self._own(name)).identifiers("group").tolist()
             for name in self._keys
         }
         places = range(len(self._table.rows))
-        return [Row({name: own[at] for name, own in cells.items()}, {}, at) for at in places]
+        return [ScanRow({name: own[at] for name, own in cells.items()}, {}, at) for at in places]
 
     def _contents(self) -> str:
         entries = islice(glob.iglob("**", root_dir=self._folder, recursive=True), _LOOKED_AT)
         files = sorted(name for name in entries if (self._folder / name).is_file())
         if not files:
             return "The data have no files."
-        shown = some([*dict.fromkeys([files[0], files[len(files) // 2], files[-1]])])
+        shown = format_names([*dict.fromkeys([files[0], files[len(files) // 2], files[-1]])])
         remedy = f" {CONVERT}." if any(map(is_dicom, files)) else ""
         return f"The data have files such as {shown}.{remedy}"
 
 
-def _at(fit: ColumnFit, places: list[int]) -> ColumnFit:
+def _at(fit: ColumnMatch, places: list[int]) -> ColumnMatch:
     if fit.values is None:
         return fit
     left_out = np.flatnonzero(np.isin(places, fit.left_out))

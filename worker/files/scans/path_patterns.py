@@ -10,7 +10,7 @@ from pathlib import Path, PurePath
 from typing import NamedTuple
 
 from fluffle.schemas import UserError
-from fluffle.worker.data.spellings import alike
+from fluffle.worker.data.spellings import spelling_key
 from fluffle.worker.files.scans.scan_statistics import CONVERT, is_dicom
 
 MAX_ROWS = 1_000_000
@@ -19,7 +19,7 @@ _MAX_GAPS_IN_NAME = 4
 _GAP = re.compile(r"(\{[^{}/]+\}|\*)")
 
 
-class Row(NamedTuple):
+class ScanRow(NamedTuple):
     """One example, as far as it is known."""
 
     #: The text of each placeholder.
@@ -30,7 +30,7 @@ class Row(NamedTuple):
     in_table: int | None = None
 
 
-class Layout:
+class PathPattern:
     """The pattern of one column. A placeholder or a ``*`` stands for a part of one name."""
 
     def __init__(self, column: str, pattern: str) -> None:
@@ -49,11 +49,11 @@ class Layout:
         if not self.names:
             raise self._mistake("needs a placeholder, such as {patient}")
 
-    def rows(self, folder: Path) -> list[Row]:
+    def rows(self, folder: Path) -> list[ScanRow]:
         """Returns a row for each file. Raises: UserError if two have the same placeholders."""
         longest, shortest = (re.compile("".join(self._expressions(one))) for one in ("", "?"))
         pieces = ("*" if at % 2 else glob.escape(one) for at, one in enumerate(self._pieces))
-        found: dict[tuple[str, ...], Row] = {}
+        found: dict[tuple[str, ...], ScanRow] = {}
         # glob leaves out hidden files, such as the copies ._NAME in archives from a Mac.
         for file in glob.iglob("".join(pieces), root_dir=folder):
             if not (match := longest.fullmatch(file)):
@@ -63,7 +63,7 @@ class Layout:
                     f"divides {file} in two ways, {match.groups()} and {second.groups()}. Spell "
                     "out more parts of the name, or list the files in a table"
                 )
-            row = Row(dict(zip(self.names, match.groups(), strict=True)), {self.column: file})
+            row = ScanRow(dict(zip(self.names, match.groups(), strict=True)), {self.column: file})
             if (other := found.setdefault(_key(row, self.names), row)) is not row:
                 raise self._mistake(
                     f"finds both {other.files[self.column]} and {file} for one example. Make it "
@@ -73,7 +73,7 @@ class Layout:
             _check_count(len(found))
         return [found[key] for key in sorted(found)]
 
-    def expected(self, row: Row) -> str:
+    def expected(self, row: ScanRow) -> str:
         """Returns where this row's file would be."""
         return _GAP.sub(lambda gap: row.keys.get(gap[0][1:-1], gap[0]), self.pattern)
 
@@ -91,7 +91,9 @@ class Layout:
         return UserError(f"The mapping's path of {self.column}, {self.pattern}, {text}.")
 
 
-def joined(left: Sequence[Row], right: Sequence[Row], by: Sequence[str]) -> list[Row]:
+def outer_join(
+    left: Sequence[ScanRow], right: Sequence[ScanRow], by: Sequence[str]
+) -> list[ScanRow]:
     """Joins the rows that agree in these placeholders, and keeps those without a partner.
 
     Raises: UserError if both sides have several, so that the pairs are not known.
@@ -110,15 +112,17 @@ def joined(left: Sequence[Row], right: Sequence[Row], by: Sequence[str]) -> list
                 'paths, and map them to the table\'s columns, as in visit = { name = "Termin" }.'
             )
         for other in others:
-            rows.append(Row({**row.keys, **other.keys}, {**row.files, **other.files}, row.in_table))
+            rows.append(
+                ScanRow({**row.keys, **other.keys}, {**row.files, **other.files}, row.in_table)
+            )
     rows += [row for row in right if _key(row, by) not in taken]
     _check_count(len(rows))
     return rows
 
 
-def _key(row: Row, names: Sequence[str]) -> tuple[str, ...]:
+def _key(row: ScanRow, names: Sequence[str]) -> tuple[str, ...]:
     """A spreadsheet turns the patient 007 into 7."""
-    return tuple(alike(row.keys.get(name, "")) for name in names)
+    return tuple(spelling_key(row.keys.get(name, "")) for name in names)
 
 
 def _check_count(count: int) -> None:

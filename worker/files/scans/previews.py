@@ -13,9 +13,9 @@ from numpy.typing import NDArray
 from PIL import Image, ImageColor
 
 from fluffle.schemas.tables.columns import DeclaredColumn, grid_of
-from fluffle.worker.files.reading_summary import some
-from fluffle.worker.files.scans.scan_statistics import picture_in, volume_in
-from fluffle.worker.files.study_columns.column_matching import Fit
+from fluffle.worker.files.reading_summary import format_names
+from fluffle.worker.files.scans.scan_statistics import open_picture, open_volume
+from fluffle.worker.files.study_columns.column_matching import TableMatch
 
 _EXAMPLES = 4
 _COLUMNS = 4
@@ -32,7 +32,7 @@ class Slice(NamedTuple):
     source: str
 
 
-def slices_of(fit: Fit) -> Iterator[Slice]:
+def slices_of(fit: TableMatch) -> Iterator[Slice]:
     """Yields pictures of examples from all over the data, as far as their columns fit."""
     columns = tuple(one.column for one in fit.columns)
     files = {one.column: one.values for one in fit.columns if one.values is not None}
@@ -45,28 +45,28 @@ def slices_of(fit: Fit) -> Iterator[Slice]:
                 (one for one in files if one.labels and grid_of(one, columns) == grid), None
             )
             names = [files[one][row] for one in (column, mask) if one]
-            cut = _of_volumes if column.file == "volume" else _of_pictures
+            cut = _volume_planes if column.file == "volume" else _picture_planes
             planes, extent = cut([fit.file / name for name in names])
-            yield _drawn(names[0], [_resized(one, extent) for one in planes], mask)
+            yield _render_slice(names[0], [_resized(one, extent) for one in planes], mask)
 
 
-def _of_pictures(files: list[Path]) -> tuple[list[NDArray[Any]], NDArray[Any]]:
+def _picture_planes(files: list[Path]) -> tuple[list[NDArray[Any]], NDArray[Any]]:
     planes = []
     for file in files:
-        with picture_in(file) as picture:
+        with open_picture(file) as picture:
             planes.append(np.asarray(picture.convert("RGB") if picture.getbands()[1:] else picture))
     return planes, np.array(planes[0].shape[:2])
 
 
-def _of_volumes(files: list[Path]) -> tuple[list[NDArray[Any]], NDArray[Any]]:
+def _volume_planes(files: list[Path]) -> tuple[list[NDArray[Any]], NDArray[Any]]:
     """Returns the slice with the most of the mask, or else the middle one, and its size in mm."""
-    with volume_in(files[-1]) as (last, _):
+    with open_volume(files[-1]) as (last, _):
         depth = last.shape[2]
         areas = [np.count_nonzero(_plane(last, at)) for at in range(depth) if files[1:]]
     place = int(np.argmax(areas)) if any(areas) else depth // 2
     planes = []
     for file in files:
-        with volume_in(file) as (image, _):
+        with open_volume(file) as (image, _):
             planes.append(np.rot90(_plane(image, place)))
     return planes, np.multiply(last.shape[:2], last.header.get_zooms()[:2])[::-1]
 
@@ -82,7 +82,9 @@ def _resized(plane: NDArray[Any], extent: NDArray[Any]) -> NDArray[np.float32]:
     return plane[np.ix_(*places)].astype(np.float32)
 
 
-def _drawn(name: str, planes: list[NDArray[np.float32]], mask: DeclaredColumn | None) -> Slice:
+def _render_slice(
+    name: str, planes: list[NDArray[np.float32]], mask: DeclaredColumn | None
+) -> Slice:
     values = np.nan_to_num(planes[0], posinf=0, neginf=0)
     low, high = np.percentile(values, [0.5, 99.5])
     pixels = np.atleast_3d(np.clip((values - low) / (high - low or 1), 0, 1)) * np.full(3, 255)
@@ -95,5 +97,5 @@ def _drawn(name: str, planes: list[NDArray[np.float32]], mask: DeclaredColumn | 
             legend.append(f"{label} in {colour}")
     file = io.BytesIO()
     Image.fromarray(pixels.astype(np.uint8)).save(file, "PNG")
-    caption = f"{name}: {some(legend) or 'the mask is empty'}" if mask else name
+    caption = f"{name}: {format_names(legend) or 'the mask is empty'}" if mask else name
     return Slice(caption, f"data:image/png;base64,{base64.b64encode(file.getvalue()).decode()}")

@@ -16,7 +16,7 @@ import numpy as np
 from numpy.typing import NDArray
 from PIL import Image
 
-from fluffle.base.errors import describe, needs
+from fluffle.base.errors import describe, requires_extra
 from fluffle.schemas import UserError
 from fluffle.schemas.tables.columns import MAX_LABELS
 
@@ -83,9 +83,9 @@ def facts_of_file(folder: Path, name: str, is_volume: bool, is_mask: bool) -> Sc
 
 
 @contextmanager
-def volume_in(file: str | Path) -> Iterator[tuple[Any, Any]]:
+def open_volume(file: str | Path) -> Iterator[tuple[Any, Any]]:
     """Yields nibabel's image and its stream. With one stream, a file is unpacked only once."""
-    with needs("scans", "reading NIfTI needs nibabel"):
+    with requires_extra("scans", "reading NIfTI needs nibabel"):
         import nibabel
     library: Any = nibabel
     kind = type(library.load(file))
@@ -103,7 +103,7 @@ def is_dicom(name: str) -> bool:
     return name.lower().endswith((".dcm", ".ima", "dicomdir"))
 
 
-def picture_in(file: str | Path) -> Image.Image:
+def open_picture(file: str | Path) -> Image.Image:
     """Opens a picture, without reading its pixels."""
     with warnings.catch_warnings(action="ignore", category=Image.DecompressionBombWarning):
         return Image.open(file, formats=_PICTURES)
@@ -117,11 +117,11 @@ def _facts(file: str, is_volume: bool, is_mask: bool, stamp: object) -> ScanFact
             return Fault(f"in DICOM. {CONVERT}")
     if is_volume != file.lower().endswith(_VOLUMES):
         return Fault("no NIfTI file (.nii or .nii.gz)" if is_volume else "a volume, and no picture")
-    return _of_volume(file, is_mask) if is_volume else _of_picture(file, is_mask)
+    return _volume_facts(file, is_mask) if is_volume else _picture_facts(file, is_mask)
 
 
-def _of_volume(file: str, is_mask: bool) -> ScanFacts | Fault:
-    with volume_in(file) as (image, stream):
+def _volume_facts(file: str, is_mask: bool) -> ScanFacts | Fault:
+    with open_volume(file) as (image, stream):
         from nibabel.orientations import aff2axcodes
 
         shape = tuple(map(int, image.shape))
@@ -134,25 +134,25 @@ def _of_volume(file: str, is_mask: bool) -> ScanFacts | Fault:
         if None in directions:
             return Fault("damaged", "its header gives an axis no direction")
         values = image.dataobj.reshape((count,))
-        seen = _seen((values[at : at + _PIECE] for at in range(0, count, _PIECE)), is_mask)
+        seen = _scan_values((values[at : at + _PIECE] for at in range(0, count, _PIECE)), is_mask)
         stream.read(1)  # gzip compares its checksum only at the end
     spacing = tuple(map(float, image.header.get_zooms()[:3]))
     orientation = "".join(directions)
     return ScanFacts(shape[:3], math.prod(shape[3:]), *seen, spacing, image.affine, orientation)
 
 
-def _of_picture(file: str, is_mask: bool) -> ScanFacts | Fault:
-    with picture_in(file) as picture:
+def _picture_facts(file: str, is_mask: bool) -> ScanFacts | Fault:
+    with open_picture(file) as picture:
         if math.prod(picture.size) > MAX_PIXELS:
             return Fault("too large", f"its header claims {sizes_text(picture.size)} pixels")
         if picture.format == "TIFF" and getattr(picture, "is_animated", False):
             return Fault("a stack of several pictures")
         picture.load()
-        seen = _seen([np.asarray(picture)], is_mask)
+        seen = _scan_values([np.asarray(picture)], is_mask)
         return ScanFacts(picture.size, len(picture.getbands()), *seen)
 
 
-def _seen(pieces: Iterable[NDArray[Any]], is_mask: bool) -> tuple[dict[float, int], bool]:
+def _scan_values(pieces: Iterable[NDArray[Any]], is_mask: bool) -> tuple[dict[float, int], bool]:
     counts: Counter[float] = Counter()
     is_finite = True
     for piece in pieces:

@@ -21,14 +21,14 @@ from fluffle.schemas.metadata.column_mapping import ColumnMapping, TableMapping
 from fluffle.schemas.metadata.table_encoding import ColumnEncoding, Encoding
 from fluffle.schemas.tables.columns import Columns, DeclaredColumn
 from fluffle.worker.data.raw_table import RawTable, Rule
-from fluffle.worker.data.spellings import alike, places_among
-from fluffle.worker.files.reading_summary import several, some
-from fluffle.worker.files.table_formats.dispatch import Format, opened, sheet_in
+from fluffle.worker.data.spellings import category_indices, spelling_key
+from fluffle.worker.files.reading_summary import format_count, format_names
+from fluffle.worker.files.table_formats.dispatch import FormatOptions, read_or_refuse, sheet_in
 from fluffle.worker.files.table_formats.parquet import is_parquet, read_sheet
-from fluffle.worker.files.table_formats.sheet import only_features, same_name
-from fluffle.worker.files.table_parsing.column_values import Column
+from fluffle.worker.files.table_formats.sheet import column_key, only_features
+from fluffle.worker.files.table_parsing.column_values import ColumnReader
 from fluffle.worker.files.table_parsing.file_table import FileTable
-from fluffle.worker.files.table_parsing.name_warnings import doubts_about_gaps
+from fluffle.worker.files.table_parsing.name_warnings import missing_name_warnings
 
 #: A column may cost this share of the rows. More implausible values are no typing errors.
 MAX_LEFT_OUT = 0.05
@@ -37,7 +37,7 @@ _READERS_REMEDY = re.compile(r"\. [^.]*\b(features|categories|drop_rows_with|fil
 
 
 @dataclass(frozen=True)
-class ColumnFit:
+class ColumnMatch:
     """One of the study's columns in a site's table."""
 
     column: DeclaredColumn
@@ -58,11 +58,11 @@ class ColumnFit:
 
 
 @dataclass(frozen=True)
-class Fit:
+class TableMatch:
     """A site's table, as a study sees it."""
 
     file: Path
-    columns: list[ColumnFit]
+    columns: list[ColumnMatch]
     rows: int
     notes: list[str]
 
@@ -81,7 +81,7 @@ class Fit:
     def verdict(self) -> str:
         """The result in one sentence."""
         if self.misfits:
-            return f"{self.file} does not fit the study in {some(self.misfits)}."
+            return f"{self.file} does not fit the study in {format_names(self.misfits)}."
         return f"{self.file} fits: the study uses {len(self.kept):,} of {self.rows:,} rows."
 
     def check(self) -> None:
@@ -91,21 +91,21 @@ class Fit:
                 raise UserError(printable(f"{self.verdict} {one.column.name}: {one.text}", 1500))
 
 
-def fit_of(file: Path, columns: Columns, mapping: TableMapping | None) -> Fit:
+def match_file(file: Path, columns: Columns, mapping: TableMapping | None) -> TableMatch:
     """Reads a table. Raises: UserError if the file is none."""
     mapping = mapping or TableMapping()
     names = [column.name for column in columns]
-    table = table_in(file, mapping.own_names(names), mapping)
-    fits = fits_in(table, columns, mapping)
-    notes = [*notes_of(table), *undeclared(mapping, names)]
+    table = open_table(file, mapping.own_names(names), mapping)
+    fits = match_columns(table, columns, mapping)
+    notes = [*notes_of(table), *undeclared_notes(mapping, names)]
     if mapping.table is not None:
         notes.append("the mapping's table is not used, because this study has no files")
-    return Fit(file, fits, len(table.rows), notes)
+    return TableMatch(file, fits, len(table.rows), notes)
 
 
-def fits_in(
+def match_columns(
     table: FileTable, columns: Sequence[DeclaredColumn], mapping: TableMapping
-) -> list[ColumnFit]:
+) -> list[ColumnMatch]:
     """Returns how these columns of numbers, words or groups fit."""
     entries = {column.name: mapping.of(column.name) for column in columns}
     rules = {one.name: _rule(one, entries[one.name]) for one in columns}
@@ -116,7 +116,7 @@ def fits_in(
         try:
             fits.append(_column_fit(table, column, entries[column.name], rules[column.name]))
         except UserError as error:
-            fits.append(ColumnFit(column, _for_mapping(error)))
+            fits.append(ColumnMatch(column, _for_mapping(error)))
     return fits
 
 
@@ -128,10 +128,10 @@ def notes_of(table: FileTable) -> list[str]:
     return notes
 
 
-def undeclared(mapping: TableMapping, names: Sequence[str]) -> Iterator[str]:
+def undeclared_notes(mapping: TableMapping, names: Sequence[str]) -> Iterator[str]:
     """Yields a note if the mapping has other columns than these."""
     if others := [name for name in mapping.columns if name not in names]:
-        yield f"the mapping also has {some(others)}, which this study does not declare"
+        yield f"the mapping also has {format_names(others)}, which this study does not declare"
 
 
 def mapped_inputs(table: FileTable, like: Encoding, mapping: TableMapping) -> RawTable:
@@ -155,8 +155,8 @@ def mapped_inputs(table: FileTable, like: Encoding, mapping: TableMapping) -> Ra
             raise UserError(f"{column.name}: {_for_mapping(error)}") from None
         if not column.may_be_empty and (empty := int(np.isnan(values[-1]).sum())):
             raise UserError(
-                f"{column.name} is empty in {several(empty, 'row')} of {table.source}, but the "
-                "model needs it. Fill these cells, or remove the rows."
+                f"{column.name} is empty in {format_count(empty, 'row')} of {table.source}, but "
+                "the model needs it. Fill these cells, or remove the rows."
             )
     words = tuple(column.categories or () for column in columns)
     return RawTable(np.column_stack(values), words, tuple(map(Rule, like.columns)))
@@ -173,23 +173,23 @@ def _for_mapping(error: UserError) -> str:
     return _READERS_REMEDY.sub(remedy, str(error))
 
 
-def table_in(file: Path, names: list[str], mapping: TableMapping) -> FileTable:
+def open_table(file: Path, names: list[str], mapping: TableMapping) -> FileTable:
     """Opens the table with these columns. Raises: UserError if the file is none."""
     if file.exists() and not file.is_file():
         raise UserError(f"{file} is no file. The study needs one table: name its file as the data.")
-    form = Format(mapping.delimiter, mapping.encoding, mapping.sheet, None)
+    form = FormatOptions(mapping.delimiter, mapping.encoding, mapping.sheet, None)
     if not is_parquet(file):
-        sheet = opened(file, partial(sheet_in, wanted=names, form=form, is_alone=True))
+        sheet = read_or_refuse(file, partial(sheet_in, wanted=names, form=form, is_alone=True))
     elif any(form):
         raise UserError(f"The mapping's delimiter, encoding and sheet do not apply to {file}.")
     else:
-        sheet = opened(file, read_sheet)
+        sheet = read_or_refuse(file, read_sheet)
     return FileTable(file.name, sheet, only_features((), mapping.decimal))
 
 
 def has_column(table: FileTable, name: str) -> bool:
     """Returns whether the table has a column of this name, in any spelling."""
-    return same_name(name) in map(same_name, table.sheet.names)
+    return column_key(name) in map(column_key, table.sheet.names)
 
 
 def _rule(column: DeclaredColumn, entry: ColumnMapping) -> Rule:
@@ -201,33 +201,35 @@ def _rule(column: DeclaredColumn, entry: ColumnMapping) -> Rule:
 
 def _column_fit(
     table: FileTable, column: DeclaredColumn, entry: ColumnMapping, rule: Rule
-) -> ColumnFit:
+) -> ColumnMatch:
     """Raises: UserError if the column does not fit."""
     _check_entry(column, entry)
     if entry.absent:
-        return ColumnFit(column, "absent: all cells count as empty", _values(table, column, entry))
+        return ColumnMatch(
+            column, "absent: all cells count as empty", _values(table, column, entry)
+        )
     name = rule.column.name
     if not has_column(table, name):
         raise UserError(
             f'the table has no column {name!r}. Write its name into the mapping, as name = "…". '
-            f"The table has {some(table.sheet.names, 20)}."
+            f"The table has {format_names(table.sheet.names, 20)}."
         )
     if column.role == "group":
-        groups = Column.named(table, name).identifiers("group")
-        table.doubts += doubts_about_gaps(name, groups, "group", None)
-        return ColumnFit(column, f"{name}: {len(np.unique(groups)):,} different", groups)
+        groups = ColumnReader.named(table, name).identifiers("group")
+        table.doubts += missing_name_warnings(name, groups, "group", None)
+        return ColumnMatch(column, f"{name}: {len(np.unique(groups)):,} different", groups)
     values = _values(table, column, entry)
     text = f"{name}: {_summary(column, values)}"
     left_out = _left_out(column, values, text)
     if len(left_out):
-        text += f"; left out as empty or implausible: {several(len(left_out), 'row')}"
-    return ColumnFit(column, text, values, left_out)
+        text += f"; left out as empty or implausible: {format_count(len(left_out), 'row')}"
+    return ColumnMatch(column, text, values, left_out)
 
 
 def _values(table: FileTable, column: DeclaredColumn, entry: ColumnMapping) -> NDArray[np.float32]:
     values = np.full(len(table.rows), np.nan, np.float32)
     if not entry.absent:
-        whole = Column.named(table, entry.name or column.name)
+        whole = ColumnReader.named(table, entry.name or column.name)
         has_value, cells = whole.present(_rule(column, entry))
         if has_value.any():
             values[has_value] = (_numbers if column.range else _places)(cells, column, entry)
@@ -247,13 +249,18 @@ def _check_entry(column: DeclaredColumn, entry: ColumnMapping) -> None:
     if wrong := [word for word in entry.codes.values() if word not in categories]:
         raise UserError(
             f"the mapping's codes lead to {wrong[0]!r}, but the study has "
-            f"{some(categories) or 'no categories here'}. Write the site's code first."
+            f"{format_names(categories) or 'no categories here'}. Write the site's code first."
         )
 
 
-def _numbers(cells: Column, column: DeclaredColumn, entry: ColumnMapping) -> NDArray[Any]:
+def _numbers(cells: ColumnReader, column: DeclaredColumn, entry: ColumnMapping) -> NDArray[Any]:
     numbers, unit = cells.numbers()
-    if unit and column.unit and alike(unit) != alike(column.unit) and not entry.converts:
+    if (
+        unit
+        and column.unit
+        and spelling_key(unit) != spelling_key(column.unit)
+        and not entry.converts
+    ):
         raise UserError(
             f"the cells have the unit {unit}, but the study has {column.unit}. Write divide_by or "
             "multiply_by into the mapping."
@@ -261,15 +268,16 @@ def _numbers(cells: Column, column: DeclaredColumn, entry: ColumnMapping) -> NDA
     return (numbers.astype(np.float64) - entry.subtract) * entry.multiply_by / entry.divide_by
 
 
-def _places(cells: Column, column: DeclaredColumn, entry: ColumnMapping) -> NDArray[Any]:
+def _places(cells: ColumnReader, column: DeclaredColumn, entry: ColumnMapping) -> NDArray[Any]:
     """With codes, only these count: the site's 1 need not be the study's 1."""
     categories = column.categories or ()
     codes = entry.codes or {category: category for category in categories}
     words, rows = cells.words()
-    found = places_among(words, [*codes])
+    found = category_indices(words, [*codes])
     if unknown := [repr(word) for word, at in zip(words, found, strict=True) if at is None]:
         raise UserError(
-            f"the table has {some(unknown, 5)}, but only {some([*codes])} are known. Add each to "
+            f"the table has {format_names(unknown, 5)}, but only {format_names([*codes])} are "
+            "known. Add each to "
             "codes = {…} in the mapping, or to missing = […] if it stands for no value."
         )
     places = np.array([categories.index(category) for category in codes.values()])
@@ -284,7 +292,7 @@ def _summary(column: DeclaredColumn, values: NDArray[np.float32]) -> str:
         parts = [f"{present.min():g} to {present.max():g}", f"median {np.median(present):g}"]
     if empty := len(values) - len(present):
         parts.append(f"{empty:,} empty")
-    return some(parts, 12)
+    return format_names(parts, 12)
 
 
 def _left_out(column: DeclaredColumn, values: NDArray[np.float32], text: str) -> NDArray[np.intp]:

@@ -22,7 +22,7 @@ _NUMBERS = ("1", "2", "3000001", "-3000001")
 _ROWS = 400
 
 
-def made_up_sheet(wanted: ColumnRequest, classes: Sequence[str], rules: Sequence[Rule]) -> Sheet:
+def synthetic_sheet(wanted: ColumnRequest, classes: Sequence[str], rules: Sequence[Rule]) -> Sheet:
     """Returns a table with all columns that a reader wants."""
     import pyarrow as pa
 
@@ -36,7 +36,7 @@ def made_up_sheet(wanted: ColumnRequest, classes: Sequence[str], rules: Sequence
     return Sheet([*cells], columns, lambda row: f"row {row + 1}", has_only_examples=True)
 
 
-def made_up_values(column: DeclaredColumn) -> NDArray[np.float32]:
+def synthetic_values(column: DeclaredColumn) -> NDArray[np.float32]:
     """Returns a declared column's extreme numbers, the places of its categories, or groups."""
     values = column.range or range(len(column.categories or ()) or _ROWS)
     return np.resize(np.array(values, np.float32), _ROWS)

@@ -126,7 +126,7 @@ _WITH_REST = re.compile(
 )
 
 
-class Unclear(UserError):
+class AmbiguousCell(UserError):
     """A cell cannot be read in the same way as the other cells of its column."""
 
     def __init__(self, cell: str, why: str) -> None:
@@ -134,7 +134,7 @@ class Unclear(UserError):
         self.cell = cell
 
 
-class NoNumber(Unclear):
+class NoNumber(AmbiguousCell):
     """A cell is not a number, or has another unit than the other cells. The message lacks the
     remedy, which depends on what the column is used for.
     """
@@ -166,7 +166,7 @@ class Number(NamedTuple):
         return self.comma if mark == "," or (mark is None and self.point is None) else self.point
 
 
-def seen(text: str) -> str:
+def normalise_text(text: str) -> str:
     """Returns the text in Unicode's usual form (NFC), without invisible characters."""
     return unicodedata.normalize("NFC", text.translate(_UNSEEN)).strip()
 
@@ -177,10 +177,10 @@ def category(cell: str) -> str:
     Runs store this name, so 01 stays, and so does 1.000, which may be a thousand. To compare such
     names, ``spellings.alike`` leaves out more.
     """
-    return re.sub(r"^(-?\d+)[.,]00?$", r"\1", seen(cell.rstrip("\0")))
+    return re.sub(r"^(-?\d+)[.,]00?$", r"\1", normalise_text(cell.rstrip("\0")))
 
 
-def are_truths(words: Iterable[str]) -> bool:
+def are_booleans(words: Iterable[str]) -> bool:
     """Returns whether each word is true, false, 1 or 0."""
     return all(word.lower() in TRUTH_VALUES for word in words)
 
@@ -207,7 +207,7 @@ def is_gap(cell: str, named: Sequence[str], among_numbers: bool, mark: str | Non
 
 def _value(cell: str, mark: str | None) -> float | None:
     """Returns None unless the cell is certainly one number."""
-    read = number(cell)
+    read = parse_number(cell)
     if read is None or (mark is None and read.unclear):
         return None
     spelled = read.spelled(mark)
@@ -235,7 +235,7 @@ def two_spellings(words: Iterable[str]) -> tuple[str, str] | None:
     return twice
 
 
-def look_measured(words: Iterable[str]) -> bool:
+def look_like_quantities(words: Iterable[str]) -> bool:
     """Returns whether all words are numbers with the same extra text, which Fluffle cannot read.
     Examples are ``12.5 mph``, ``~5.5``, ``(350)`` for -350, and ``7-``.
     """
@@ -259,24 +259,24 @@ def is_unit(cell: str) -> bool:
     return re.fullmatch(rf"[\[(]?(?:{_CURRENCIES}|{_UNITS}|{_LETTERS})[\])]?", cell) is not None
 
 
-def number(cell: str) -> Number | None:
+def parse_number(cell: str) -> Number | None:
     """Reads a number such as ``7``, ``5 kg`` or ``210 EUR``. Returns None for other cells."""
     if len(cell) > _LONGEST:
         return None
     if cell.endswith(OWN):
         return Number(cell[:-1], cell[:-1], "")
-    parts = _PARTS.fullmatch(seen(cell).translate(_TYPED))
+    parts = _PARTS.fullmatch(normalise_text(cell).translate(_TYPED))
     if parts is None or (parts["sign"] and parts["inner"]) or (parts["before"] and parts["after"]):
         return None
     sign = "-" if "-" in (parts["sign"], parts["inner"]) else ""
-    point = _plain(sign, parts["body"])
-    comma = _plain(sign, parts["body"].translate(_SWAPPED))
+    point = _normalise_number(sign, parts["body"])
+    comma = _normalise_number(sign, parts["body"].translate(_SWAPPED))
     if point is None and comma is None:
         return None
     return Number(point, comma, parts["before"] or parts["after"] or parts["letter"] or "")
 
 
-def _plain(sign: str, body: str) -> str | None:
+def _normalise_number(sign: str, body: str) -> str | None:
     """Returns ``1,234.5`` as ``1234.5``, or None if this is no number with a decimal point."""
     if not _POINT.fullmatch(body):
         return None
@@ -286,15 +286,15 @@ def _plain(sign: str, body: str) -> str | None:
     return sign + re.sub("[, ']", "", body)
 
 
-def evidence(cells: Iterable[str]) -> set[str]:
+def decimal_marks(cells: Iterable[str]) -> set[str]:
     """Returns the decimal marks that these cells certainly use. Cells such as ``1.234``, which
     can be read with either mark, do not count.
     """
-    numbers = filter(None, map(number, cells))
+    numbers = filter(None, map(parse_number, cells))
     return {read.marks for read in numbers if len(read.marks) == 1}
 
 
-class Numbers(NamedTuple):
+class ParsedNumbers(NamedTuple):
     """The cells of a column as numbers."""
 
     #: Each cell in Python's notation.
@@ -304,7 +304,9 @@ class Numbers(NamedTuple):
     doubt: str
 
 
-def plain(cells: Sequence[str], mark: str | None, elsewhere: Callable[[], set[str]]) -> Numbers:
+def parse_numbers(
+    cells: Sequence[str], mark: str | None, elsewhere: Callable[[], set[str]]
+) -> ParsedNumbers:
     """Reads the cells as numbers. Raises: Unclear for the first cell that cannot be read.
 
     cells: the different cells of one column.
@@ -316,7 +318,7 @@ def plain(cells: Sequence[str], mark: str | None, elsewhere: Callable[[], set[st
     for cell in cells:
         if is_missing(cell):
             raise NoNumber(cell, f"{cell!r} is a missing value")
-        if (read := number(cell)) is None:
+        if (read := parse_number(cell)) is None:
             kind = "a date or a time, not a number" if is_date(cell) else "not a number"
             raise NoNumber(cell, f"{cell!r} is {kind}")
         numbers[cell] = read
@@ -324,10 +326,10 @@ def plain(cells: Sequence[str], mark: str | None, elsewhere: Callable[[], set[st
     doubt = ""
     unclear = next((cell for cell, read in numbers.items() if read.unclear), None)
     if mark is None and unclear is not None:
-        own_marks = evidence(cells)
+        own_marks = decimal_marks(cells)
         marks = own_marks or elsewhere()
         if len(marks) != 1:
-            raise Unclear(
+            raise AmbiguousCell(
                 unclear,
                 f"{unclear!r} is {numbers[unclear].point} with a decimal point, but "
                 f'{numbers[unclear].comma} with a decimal comma. Write decimal="." or decimal=",".',
@@ -343,9 +345,9 @@ def plain(cells: Sequence[str], mark: str | None, elsewhere: Callable[[], set[st
         value = read.spelled(mark)
         if value is None:
             why = f"{cell!r} is not a number with decimal={mark!r}."
-            raise Unclear(cell, f"{why} Write decimal={_other(mark)!r}.")
+            raise AmbiguousCell(cell, f"{why} Write decimal={_other(mark)!r}.")
         spelled.append(value)
-    return Numbers(spelled, unit, doubt)
+    return ParsedNumbers(spelled, unit, doubt)
 
 
 def _other(mark: str | None) -> str:

@@ -15,7 +15,7 @@ from pyarrow import compute
 from pyarrow import csv as arrow
 
 from fluffle.schemas import UserError
-from fluffle.worker.files.reading_summary import several
+from fluffle.worker.files.reading_summary import format_count
 from fluffle.worker.files.table_formats import cell_parsing
 from fluffle.worker.files.table_formats.csv_records import Record, records_in
 from fluffle.worker.files.table_formats.sheet import (
@@ -25,8 +25,8 @@ from fluffle.worker.files.table_formats.sheet import (
     NoRows,
     Sheet,
     header,
+    name_count_error,
     without_sep_line,
-    wrong_names,
 )
 from fluffle.worker.type_aliases import ArrowColumn
 
@@ -73,7 +73,7 @@ def read_text(
     mark, found = _delimiter_and_header(source, text, wanted, delimiter or said, given)
     if not found.fits:
         if given is not None:
-            raise wrong_names(source, given, len(found.names))
+            raise name_count_error(source, given, len(found.names))
         if encoding_error:
             raise encoding_error
         _check_header(source, text, wanted, found.names, delimiter)
@@ -131,7 +131,7 @@ def _check_header(
             "that are separated by commas, semicolons, tabs or |. For another character, set "
             "delimiter="
         )
-    if all(cell_parsing.number(name) for name in names):
+    if all(cell_parsing.parse_number(name) for name in names):
         raise UserError(f"{source} has no header. Name its {len(names)} columns in names=[…].")
 
 
@@ -139,7 +139,7 @@ def _utf8(source: str, data: bytes, encoding: str | None) -> bytes:
     """Returns the text in UTF-8, without a byte-order mark."""
     mark = next((name for mark, name in _MARKS if data.startswith(mark)), None)
     if encoding is None:
-        encoding = mark or _by_zeros(data) or "utf-8"
+        encoding = mark or _detect_utf16(data) or "utf-8"
     try:
         is_utf8 = codecs.lookup(encoding).name in ("utf-8", "utf-8-sig")
         text = data.decode(encoding)
@@ -152,7 +152,7 @@ def _utf8(source: str, data: bytes, encoding: str | None) -> bytes:
         line = data.count(b"\n", 0, start) + 1
         meant = f"it begins with the byte-order mark of {mark}. Omit encoding=." if mark else ""
         raise UserError(
-            f"{source}, line {line}: {_around(data, start)} is not text in {encoding}: "
+            f"{source}, line {line}: {_word_around(data, start)} is not text in {encoding}: "
             + (meant or ENCODE)
         ) from None
     if is_utf8:
@@ -160,7 +160,7 @@ def _utf8(source: str, data: bytes, encoding: str | None) -> bytes:
     return text.removeprefix("\ufeff").rstrip("\x1a").encode()
 
 
-def _by_zeros(data: bytes) -> str | None:
+def _detect_utf16(data: bytes) -> str | None:
     """Returns the encoding of UTF-16 text without a byte-order mark: every second byte is zero."""
     head = data[:200]
     if len(head) > 3 and not any(head[1::2]):
@@ -168,7 +168,7 @@ def _by_zeros(data: bytes) -> str | None:
     return "utf-16-be" if len(head) > 3 and not any(head[::2]) else None
 
 
-def _around(data: bytes, start: int) -> str:
+def _word_around(data: bytes, start: int) -> str:
     """Returns the word around this byte, decoded as Windows does in Western Europe (cp1252)."""
     before = data[max(0, start - 20) : start].decode("cp1252", "replace")
     after = data[start : start + 20].decode("cp1252", "replace")
@@ -242,7 +242,7 @@ def _table(source: str, text: bytes, place: int, delimiter: str, given: list[str
         # quote is not closed. If a quote is not closed, the strict reader raises an error.
         for _ in records_in(text, delimiter, strict=True):
             pass
-    left_out = _odd(source, odd, len(table), len(names), delimiter, line)
+    left_out = _count_non_rows(source, odd, len(table), len(names), delimiter, line)
     left_out["line above the header"] = above
     # If commas separate the cells, the decimal mark is a point.
     mark = "." if delimiter == "," else None
@@ -297,7 +297,7 @@ def _without_formula(column: ArrowColumn) -> ArrowColumn:
     return compute.replace_substring_regex(column, r'^="([^"]*)"$', r"\1")
 
 
-def _odd(
+def _count_non_rows(
     source: str,
     odd: Sequence[tuple[int, str]],
     rows: int,
@@ -319,7 +319,7 @@ def _odd(
             left_out["ruled line"] += 1
         elif text.lstrip().startswith("#"):
             left_out["comment line"] += 1
-        elif filled == 1 and number - 1 - before >= rows and not cell_parsing.number(text):
+        elif filled == 1 and number - 1 - before >= rows and not cell_parsing.parse_number(text):
             # A line below the last row is a note if only one of its cells has text. But if the only
             # cell is a number, the line is a row that was cut off.
             left_out["footnote"] += 1
@@ -328,7 +328,7 @@ def _odd(
                 f". Put a cell that contains {delimiter!r} in quotes." if len(row) > width else ""
             )
             raise UserError(
-                f"{source}, line {line(number - 1)} has {several(len(row), 'cell')}, but the "
-                f"header has {several(width, 'column')}{quote}"
+                f"{source}, line {line(number - 1)} has {format_count(len(row), 'cell')}, but the "
+                f"header has {format_count(width, 'column')}{quote}"
             )
     return left_out

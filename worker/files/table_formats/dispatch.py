@@ -13,11 +13,11 @@ from fluffle.base.errors import printable
 from fluffle.schemas import UserError
 from fluffle.worker.files.table_formats.csv_files import read_text
 from fluffle.worker.files.table_formats.sheet import Sheet
-from fluffle.worker.files.table_formats.type_detection import is_workbook, unpacked
+from fluffle.worker.files.table_formats.type_detection import is_workbook, read_decompressed
 from fluffle.worker.files.table_formats.workbooks import read_workbook
 
 
-class Format(NamedTuple):
+class FormatOptions(NamedTuple):
     """The arguments of ``read_csv`` that say where a file has its cells."""
 
     delimiter: str | None
@@ -27,7 +27,7 @@ class Format(NamedTuple):
     names: Sequence[str] | None
 
 
-def sheet_in(file: Path, wanted: Sequence[str], form: Format, is_alone: bool) -> Sheet:
+def sheet_in(file: Path, wanted: Sequence[str], form: FormatOptions, is_alone: bool) -> Sheet:
     """Returns the table with the wanted columns in a text or a workbook.
 
     is_alone: False for a file of a folder, which may have both texts and workbooks.
@@ -35,7 +35,7 @@ def sheet_in(file: Path, wanted: Sequence[str], form: Format, is_alone: bool) ->
     if isinstance(form.names, str) or (form.names is not None and len(form.names) < 2):
         raise UserError("names= must be a list with a name for each column")
     names = None if form.names is None else [str(name).strip() for name in form.names]
-    data = unpacked(file, wanted)
+    data = read_decompressed(file, wanted)
     if is_workbook(data):
         return read_workbook(str(file), data, wanted, form.sheet, names)
     if form.sheet is not None and is_alone:
@@ -46,7 +46,7 @@ def sheet_in(file: Path, wanted: Sequence[str], form: Format, is_alone: bool) ->
         raise UserError(f"{file}, {error}") from None
 
 
-def opened(file: Path, read: Callable[[Path], Sheet]) -> Sheet:
+def read_or_refuse(file: Path, read: Callable[[Path], Sheet]) -> Sheet:
     """Returns what ``read`` returns. Raises: UserError if the file cannot be read."""
     try:
         return read(file)

@@ -163,7 +163,7 @@ class Header(NamedTuple):
     fits: bool
 
 
-def same_name(name: str) -> str:
+def column_key(name: str) -> str:
     """Returns the same text for column names that differ only in letter case, blanks or #."""
     words = unicodedata.normalize("NFKC", name).casefold().replace("_", " ")
     return " ".join(words.strip("#\ufeff\u200b ").split())
@@ -175,7 +175,7 @@ def without_sep_line(text: bytes) -> tuple[bytes, str | None]:
     return (text[said.end() :], said[1].decode()) if said else (text, None)
 
 
-def wrong_names(source: str, names: Sequence[str], width: int) -> UserError:
+def name_count_error(source: str, names: Sequence[str], width: int) -> UserError:
     """Returns the error for ``names=`` with another length than the rows."""
     return UserError(
         f"names= has {len(names)} names, but the rows of {source} have {width} cells. Name each "
@@ -190,10 +190,10 @@ def header(records: Iterable[Sequence[str]], wanted: Sequence[str]) -> Header:
     the first record that is about as long as the longest record. A title above the table has fewer
     cells than the header.
     """
-    needed = {same_name(name) for name in wanted}
+    needed = {column_key(name) for name in wanted}
     first = []
     for place, cells in enumerate(itertools.islice(records, _ABOVE)):
-        names = {same_name(cell) for cell in cells}
+        names = {column_key(cell) for cell in cells}
         if needed <= names and len(names - {""}) > 1:  # one cell may be a title
             return Header(place, list(cells), fits=True)
         first.append(list(cells))

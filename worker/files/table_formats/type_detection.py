@@ -59,14 +59,14 @@ BROKEN = (
 )
 
 
-def unpacked(file: Path, wanted: Sequence[str]) -> bytes:
+def read_decompressed(file: Path, wanted: Sequence[str]) -> bytes:
     """Returns the bytes of a table, unpacked if it is .gz, .bz2, .xz, .zst or a .zip with one file.
 
     wanted: names of columns. Raises: UserError if the bytes are neither text nor a workbook.
     """
     data = file.read_bytes()
     try:
-        data = _unpacked(str(file), data)
+        data = _decompress(str(file), data)
     except BROKEN as error:
         raise UserError(f"{file} cannot be unpacked: {error}") from None
     first_line = data[: 1 << 16].partition(b"\n")[0].strip()
@@ -96,7 +96,7 @@ def is_workbook(data: bytes) -> bool:
     return data.startswith((b"PK\x03\x04", b"\xd0\xcf\x11\xe0"))
 
 
-def _unpacked(source: str, data: bytes) -> bytes:
+def _decompress(source: str, data: bytes) -> bytes:
     if data.startswith(b"\x1f\x8b"):
         return gzip.decompress(data)
     if data.startswith(b"BZh"):

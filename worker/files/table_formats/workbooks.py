@@ -11,11 +11,11 @@ from typing import Any
 
 import pyarrow as pa
 
-from fluffle.base.errors import needs
+from fluffle.base.errors import requires_extra
 from fluffle.schemas import UserError
-from fluffle.worker.files.reading_summary import several, some
+from fluffle.worker.files.reading_summary import format_count, format_names
 from fluffle.worker.files.table_formats.cell_parsing import OWN
-from fluffle.worker.files.table_formats.sheet import Header, NoRows, Sheet, header, wrong_names
+from fluffle.worker.files.table_formats.sheet import Header, NoRows, Sheet, header, name_count_error
 from fluffle.worker.files.table_formats.xlsx_metadata import marks_of
 from fluffle.worker.type_aliases import ArrowColumn
 
@@ -30,7 +30,7 @@ def read_workbook(
 
     given: the columns' names, if the table has no header.
     """
-    with needs("data", "reading workbooks needs python-calamine"):
+    with requires_extra("data", "reading workbooks needs python-calamine"):
         import python_calamine as calamine
     try:
         book = calamine.load_workbook(io.BytesIO(data))
@@ -48,7 +48,9 @@ def read_workbook(
     except calamine.CalamineError as error:
         raise UserError(f"{source} cannot be read as a workbook: {error}") from None
     if sheet is not None and sheet not in rows:
-        raise UserError(f"{source} has no sheet {sheet!r}. Its sheets: {some(book.sheet_names)}")
+        raise UserError(
+            f"{source} has no sheet {sheet!r}. Its sheets: {format_names(book.sheet_names)}"
+        )
     rows = {name: cells for name, cells in rows.items() if any(map(any, cells))}
     if not rows:
         raise NoRows(f"{source} is empty")
@@ -59,11 +61,11 @@ def read_workbook(
     if given is not None:
         fitting = [name for name, cells in rows.items() if len(cells[0]) == len(given)]
         if not fitting:
-            raise wrong_names(source, given, len(next(iter(rows.values()))[0]))
+            raise name_count_error(source, given, len(next(iter(rows.values()))[0]))
     if len(fitting) > 1:
         raise UserError(
-            f"{source} has similar tables in the sheets {some(fitting)}. Choose one of them "
-            "with sheet="
+            f"{source} has similar tables in the sheets {format_names(fitting)}. Choose one of "
+            "them with sheet="
         )
     chosen = fitting[0] if fitting else next(iter(rows))
     left_out = Counter(f"sheet {name}" for name in rows if name != chosen)
@@ -77,7 +79,9 @@ def read_workbook(
     table.may_lack_header = given is None
     table.uncomputed = frozenset(cell.column for cell in marks.uncomputed)
     if marks.hidden_rows:
-        table.doubts.append(f"including {several(marks.hidden_rows, 'hidden row')} of the sheet")
+        table.doubts.append(
+            f"including {format_count(marks.hidden_rows, 'hidden row')} of the sheet"
+        )
     return table
 
 

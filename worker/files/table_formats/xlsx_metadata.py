@@ -27,23 +27,23 @@ _WITHOUT_RESULT = re.compile(
 )
 
 
-class Cell(NamedTuple):
+class CellAddress(NamedTuple):
     """The place of a cell. A1 is row 0 and column 0."""
 
     row: int
     column: int
 
 
-class Marks(NamedTuple):
+class SheetMetadata(NamedTuple):
     """What a sheet's values do not show."""
 
     #: The number of rows that are hidden, for example by a filter.
     hidden_rows: int = 0
     #: The formulas that have no result, or a stored 0 that is none.
-    uncomputed: Sequence[Cell] = ()
+    uncomputed: Sequence[CellAddress] = ()
 
 
-def marks_of(data: bytes, sheet: str) -> Marks:
+def marks_of(data: bytes, sheet: str) -> SheetMetadata:
     """Returns the marks of a sheet. A workbook of another format has none."""
     try:
         with zipfile.ZipFile(io.BytesIO(data)) as archive:
@@ -51,16 +51,18 @@ def marks_of(data: bytes, sheet: str) -> Marks:
             links = ElementTree.fromstring(archive.read(_LINKS))
             content = archive.read(_file_of(sheet, book, links))
     except (*BROKEN, KeyError, ElementTree.ParseError):
-        return Marks()
+        return SheetMetadata()
     hidden_rows = len(_HIDDEN_ROW.findall(content))
     found = _WITHOUT_RESULT.findall(content)
-    uncomputed = [Cell(int(number) - 1, _column_number(letters)) for letters, number in found]
+    uncomputed = [
+        CellAddress(int(number) - 1, _column_number(letters)) for letters, number in found
+    ]
     # Libraries such as XlsxWriter cannot compute formulas. They store 0, and ask the spreadsheet
     # to compute everything when it opens the file.
     requests = [setting.get("fullCalcOnLoad") for setting in book.iterfind("{*}calcPr")]
     if {"1", "true"}.intersection(requests):
         uncomputed += _zeros(content)
-    return Marks(hidden_rows, uncomputed)
+    return SheetMetadata(hidden_rows, uncomputed)
 
 
 def _file_of(sheet: str, book: ElementTree.Element, links: ElementTree.Element) -> str:
@@ -71,13 +73,13 @@ def _file_of(sheet: str, book: ElementTree.Element, links: ElementTree.Element) 
     return "xl/" + targets[next(iter(ids), "")].removeprefix("/xl/")
 
 
-def _zeros(content: bytes) -> list[Cell]:
+def _zeros(content: bytes) -> list[CellAddress]:
     """Returns the formulas of the columns in which no formula has another result than 0."""
-    cells: dict[int, list[Cell]] = defaultdict(list)
+    cells: dict[int, list[CellAddress]] = defaultdict(list)
     computed = set()
     for letters, number, result in _FORMULA.findall(content):
         column = _column_number(letters)
-        cells[column].append(Cell(int(number) - 1, column))
+        cells[column].append(CellAddress(int(number) - 1, column))
         if result != b"0":
             computed.add(column)
     return [cell for column in cells.keys() - computed for cell in cells[column]]

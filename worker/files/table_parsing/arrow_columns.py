@@ -24,7 +24,7 @@ def is_numeric(column: ArrowColumn) -> bool:
     return any(is_kind(column.type) for is_kind in kinds)
 
 
-def matching(column: ArrowColumn, pattern: str) -> NDArray[np.bool_]:
+def regex_mask(column: ArrowColumn, pattern: str) -> NDArray[np.bool_]:
     """Returns, for each cell of a text column, whether it matches this regular expression."""
     return np.asarray(compute.match_substring_regex(column.fill_null(""), pattern))
 
@@ -32,10 +32,10 @@ def matching(column: ArrowColumn, pattern: str) -> NDArray[np.bool_]:
 def has_codes(column: ArrowColumn) -> bool:
     """Returns whether any cell is a whole number that begins with a zero."""
     with_zero = column.filter(compute.match_substring(column, "0"))
-    return bool(matching(with_zero, r"^\s*0[0-9]+\s*$").any())
+    return bool(regex_mask(with_zero, r"^\s*0[0-9]+\s*$").any())
 
 
-def single(array: NDArray[Any]) -> NDArray[np.float32]:
+def to_float32(array: NDArray[Any]) -> NDArray[np.float32]:
     """Converts to float32. Numbers that are too large become infinite, and are refused later."""
     with np.errstate(over="ignore"):
         return array.astype(np.float32)
@@ -46,7 +46,7 @@ def cells_of(column: ArrowColumn, rows: NDArray[np.int64]) -> ArrowColumn:
     return column if len(rows) == len(column) else column.take(rows)
 
 
-def bare(column: ArrowColumn, text: str) -> NDArray[np.bool_]:
+def exact_text_mask(column: ArrowColumn, text: str) -> NDArray[np.bool_]:
     """Returns, for each cell of a column, whether the cell has exactly this text. In a column of
     numbers, an empty cell has the text "".
     """
@@ -67,7 +67,7 @@ def equal_to(column: ArrowColumn, text: str) -> NDArray[np.bool_]:
         with suppress(ValueError):
             numbers = column.cast(pa.float64(), safe=False).to_numpy()
             return np.asarray(np.isclose(numbers, float(text), rtol=1e-7, atol=0, equal_nan=True))
-    return bare(column, text)
+    return exact_text_mask(column, text)
 
 
 def texts(column: ArrowColumn) -> list[str]:
@@ -83,7 +83,7 @@ def texts(column: ArrowColumn) -> list[str]:
         return [str(cell) for cell in column.to_numpy(zero_copy_only=False)]
 
 
-def coded(column: ArrowColumn) -> tuple[list[str], NDArray[Any]]:
+def factorise(column: ArrowColumn) -> tuple[list[str], NDArray[Any]]:
     """Returns the distinct cells as text, in the order of their first rows. Also returns, for each
     row, the place of its cell in this list.
     """

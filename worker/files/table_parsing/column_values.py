@@ -14,8 +14,8 @@ from pyarrow import compute
 
 from fluffle.schemas import UserError
 from fluffle.worker.data.raw_table import Rule
-from fluffle.worker.data.spellings import alike
-from fluffle.worker.files.reading_summary import several
+from fluffle.worker.data.spellings import spelling_key
+from fluffle.worker.files.reading_summary import format_count
 from fluffle.worker.files.table_formats import cell_parsing
 from fluffle.worker.files.table_formats.sheet import ENCODE
 from fluffle.worker.files.table_parsing import arrow_columns
@@ -44,7 +44,7 @@ class Values(NamedTuple):
     unit: str = ""
 
 
-class Column:
+class ColumnReader:
     """One column of the examples. An error about a cell names its line and column."""
 
     def __init__(self, table: FileTable, place: int, rows: NDArray[np.int64] | None = None) -> None:
@@ -77,10 +77,10 @@ class Column:
         array = values.array
         if dtype is np.float32:
             self._warn_of_lost_digits(array)
-            array = arrow_columns.single(array)
+            array = arrow_columns.to_float32(array)
         return Values(self._finite(array.astype(dtype, copy=False)), values.unit)
 
-    def present(self, rule: Rule) -> tuple[NDArray[np.bool_], Column]:
+    def present(self, rule: Rule) -> tuple[NDArray[np.bool_], ColumnReader]:
         """Returns which examples have a value, and the column of these. Raises: UserError for a
         cell that ``missing=`` names, if the rule does not say what to do with it.
         """
@@ -90,7 +90,7 @@ class Column:
         column = arrow_columns.cells_of(self._sheet.columns[self._place], self._rows)
         has_numbers = rule.column.categories is None
         if arrow_columns.is_text(column):
-            words, rows = arrow_columns.coded(column.fill_null(""))
+            words, rows = arrow_columns.factorise(column.fill_null(""))
             mark = self._table.wanted.decimal or self._sheet.mark
             named = rule.column.missing
             are_gaps = [cell_parsing.is_gap(word, named, has_numbers, mark) for word in words]
@@ -99,7 +99,7 @@ class Column:
             for cell in ("", *rule.column.missing):
                 gaps |= arrow_columns.equal_to(column, cell)
         if self._place in self._sheet.uncomputed:
-            gaps &= ~arrow_columns.bare(
+            gaps &= ~arrow_columns.exact_text_mask(
                 column, ""
             )  # these are refused as formulas without a result
         if gaps.any() and not rule.takes_gaps:
@@ -107,7 +107,7 @@ class Column:
             self._refuse(
                 row, self._remedies.missing(arrow_columns.texts(column.slice(row, 1))[0].strip())
             )
-        return ~gaps, Column(self._table, self._place, self._rows[~gaps])
+        return ~gaps, ColumnReader(self._table, self._place, self._rows[~gaps])
 
     def variety(self) -> int:
         """Returns the number of different cells; 0 for lists, which cannot be compared."""
@@ -118,15 +118,15 @@ class Column:
         """Returns categories, and each row's place among them."""
         distinct, rows = self._coded_names()
         if arrow_columns.is_numeric(self._cells):
-            self._warn_of_lost_spelling({*map(alike, distinct)})
+            self._warn_of_lost_spelling({*map(spelling_key, distinct)})
         return [self._category(word) for word in distinct], rows
 
     def _warn_of_lost_spelling(self, numbers: set[str]) -> None:
         """Warn if one of these numbers can be two categories, such as 250.1 and 250.10."""
         spelling: dict[str, str] = {}
         for word in self._table.rules[self._place].column.categories or ():
-            other = spelling.setdefault(alike(word), word)
-            if other != word and alike(word) in numbers:
+            other = spelling.setdefault(spelling_key(word), word)
+            if other != word and spelling_key(word) in numbers:
                 self._warn(
                     f"the cells are numbers, so the categories {other!r} and {word!r} cannot be "
                     "told apart. Pass the original file, or give pandas dtype=str"
@@ -183,8 +183,8 @@ class Column:
             self._refuse(
                 0, f"the cells have the type {self._cells.type}. {self._remedies.other_column()}"
             )
-        distinct, rows = arrow_columns.coded(self.trimmed)
-        words = [*map(cell_parsing.seen, distinct)]
+        distinct, rows = arrow_columns.factorise(self.trimmed)
+        words = [*map(cell_parsing.normalise_text, distinct)]
         is_float = pa.types.is_floating(self._cells.type)
         for code, word in enumerate(words):
             if not word or (is_float and word == "nan"):
@@ -204,7 +204,7 @@ class Column:
             return bool(compute.any(compute.match_substring(column, mark)).as_py())
 
         mark = self._table.wanted.decimal or self._sheet.mark
-        if mark is None and arrow_columns.matching(column, _THOUSAND).any():
+        if mark is None and arrow_columns.regex_mask(column, _THOUSAND).any():
             return None
         if mark != "." and has(","):
             if has("."):
@@ -216,15 +216,15 @@ class Column:
         for kind in [pa.int64(), pa.float64()] if whole else [pa.float64(), pa.int64()]:
             with suppress(pa.ArrowInvalid):
                 array: NDArray[Any] = column.cast(kind).to_numpy()
-                return array if array.dtype.kind == "i" else arrow_columns.single(array)
+                return array if array.dtype.kind == "i" else arrow_columns.to_float32(array)
         return None
 
-    def _parsed(self, whole: bool) -> Values:
+    def _parse_numbers(self, whole: bool) -> Values:
         """Returns the numbers in a column of text. Raises: NoNumber; UserError."""
         if (array := self._cast(self.trimmed, whole)) is not None:
             return Values(array)
-        words, rows = arrow_columns.coded(self.trimmed)
-        if cell_parsing.are_truths(words):
+        words, rows = arrow_columns.factorise(self.trimmed)
+        if cell_parsing.are_booleans(words):
             return Values(
                 np.array([cell_parsing.TRUTH_VALUES[word.lower()] for word in words], np.int64)[
                     rows
@@ -232,25 +232,25 @@ class Column:
             )
         table = self._table
         try:
-            numbers = cell_parsing.plain(
+            numbers = cell_parsing.parse_numbers(
                 words, table.wanted.decimal, lambda: table.likely_marks(words)
             )
         except cell_parsing.NoNumber:
             raise
-        except cell_parsing.Unclear as error:
+        except cell_parsing.AmbiguousCell as error:
             self._refuse_cell(error.cell, str(error))
         if numbers.doubt:
             self._warn(numbers.doubt)
-        values = arrow_columns.single(np.array(numbers.spelled, np.float64))
+        values = arrow_columns.to_float32(np.array(numbers.spelled, np.float64))
         if whole:
             with suppress(pa.ArrowInvalid):
                 values = pa.array(numbers.spelled, pa.string()).cast(pa.int64()).to_numpy()
         return Values(values[rows], numbers.unit)
 
     def _required_numbers(self, whole: bool) -> Values:
-        """As ``_parsed``, but each error names its line and a remedy."""
+        """As ``_parse_numbers``, but each error names its line and a remedy."""
         try:
-            return self._parsed(whole)
+            return self._parse_numbers(whole)
         except cell_parsing.NoNumber as error:
             self._refuse_cell(error.cell, self._remedies.no_number(error))
 
@@ -280,7 +280,7 @@ class Column:
         if len(array) and float(np.abs(array).max()) >= _EXACT:
             with suppress(pa.ArrowInvalid):
                 exact = np.unique(self._cells.cast(pa.int64()).to_numpy())
-                same = np.flatnonzero(np.diff(arrow_columns.single(exact)) == 0)
+                same = np.flatnonzero(np.diff(arrow_columns.to_float32(exact)) == 0)
                 if len(same):
                     lower, upper = exact[same[0] : same[0] + 2]
                     self._warn(
@@ -303,14 +303,14 @@ class Column:
             placeholder = int(highest)
         else:
             return
-        rows = several(int((array == placeholder).sum()), "row")
+        rows = format_count(int((array == placeholder).sum()), "row")
         said = f"{placeholder} in {rows} is read as a number"
         remedy = self._remedies.placeholder(placeholder)
         self._warn(f"{said}. If it means a missing value, {remedy}")
 
     def _refuse_cell(self, cell: str, why: str) -> NoReturn:
         """Raises: UserError for the first row that has this cell."""
-        words, rows = arrow_columns.coded(self.trimmed)
+        words, rows = arrow_columns.factorise(self.trimmed)
         self._refuse(int(np.argmax(rows == words.index(cell))), why)
 
     def _refuse(self, row: int, why: str) -> NoReturn:

@@ -12,7 +12,7 @@ from typing import Any
 import numpy as np
 from pydantic import ValidationError
 
-from fluffle.base.errors import nearest, printable
+from fluffle.base.errors import closest_name, printable
 from fluffle.schemas import UserError
 from fluffle.schemas.metadata.table_encoding import (
     MAX_CATEGORIES,
@@ -22,10 +22,10 @@ from fluffle.schemas.metadata.table_encoding import (
 )
 from fluffle.worker.data.client_data import ClientData
 from fluffle.worker.data.raw_table import Rule
-from fluffle.worker.data.spellings import places_among
-from fluffle.worker.files.reading_summary import some
+from fluffle.worker.data.spellings import category_indices
+from fluffle.worker.files.reading_summary import format_names
 from fluffle.worker.files.table_formats import cell_parsing
-from fluffle.worker.files.table_formats.sheet import same_name
+from fluffle.worker.files.table_formats.sheet import column_key
 
 Categories = Sequence[str] | Mapping[str, Sequence[Any]]
 Fill = float | str | Mapping[str, float | str]
@@ -74,20 +74,20 @@ class EncodingRequest:
 
     def names(self, column: str) -> bool:
         """Returns whether an argument names this column."""
-        return any(same_name(column) in named for named in self._named.values())
+        return any(column_key(column) in named for named in self._named.values())
 
     def rules(self, features: Sequence[str], source: str) -> tuple[Rule, ...]:
         """Returns the rule of each feature."""
         if self.given is not None:
             return tuple(map(Rule, self.given.columns))
-        known = {*map(same_name, features)}
+        known = {*map(column_key, features)}
         for argument, named in self._named.items():
             if others := [name for key, (name, _) in named.items() if key not in known]:
-                near = nearest(others[0], features)
+                near = closest_name(others[0], features)
                 meant = f". Did you mean {near!r}?" if near else "."
                 raise UserError(
                     f"{source}: {argument}= names {others[0]!r}, which is not a feature{meant} "
-                    f"The features: {some(features, 20)}"
+                    f"The features: {format_names(features, 20)}"
                 )
         rules = tuple(map(self._rule, features))
         if self.mark_missing is True and not any(rule.takes_gaps for rule in rules):
@@ -109,7 +109,7 @@ class EncodingRequest:
 
     @cached_property
     def _named(self) -> dict[str, dict[str, tuple[str, Any]]]:
-        """For each argument, the columns that it names by ``same_name``, with name and value."""
+        """For each argument, the columns that it names by ``column_key``, with name and value."""
         if isinstance(self.mark_missing, Mapping):
             raise UserError("mark_missing= must be True, or a list of columns")
         arguments = {
@@ -130,7 +130,7 @@ class EncodingRequest:
         return [] if isinstance(self.missing, Mapping) else _as_list(self.missing)
 
     def _rule(self, name: str) -> Rule:
-        key = same_name(name)
+        key = column_key(name)
         own = {argument: named[key][1] for argument, named in self._named.items() if key in named}
         missing = _as_list(own.get("missing", self._missing_of_all))
         values: dict[str, Any] = {"missing": tuple(str(cell).strip() for cell in missing)}
@@ -164,7 +164,7 @@ def _by_column(argument: str, value: Any) -> dict[str, tuple[str, Any]]:
     pairs = value if isinstance(value, Mapping) else dict.fromkeys(_as_list(value), _LEARN)
     if without := [name for name, one in pairs.items() if one is None]:
         raise UserError(f"{argument}= has None for {without[0]!r}. Write a value, or remove it.")
-    return {same_name(str(name)): (str(name), one) for name, one in pairs.items()}
+    return {column_key(str(name)): (str(name), one) for name, one in pairs.items()}
 
 
 def _as_list(value: Any) -> list[Any]:
@@ -195,7 +195,7 @@ def _of_categories(name: str, own: Mapping[str, Any]) -> dict[str, Any]:
             f"categories= must have a list of 1 to {MAX_CATEGORIES:,} different words for {name!r}"
         )
     if fill is not None:
-        (place,) = places_among([fill], categories)
+        (place,) = category_indices([fill], categories)
         if place is None:
             raise UserError(f"fill= has {fill!r} for {name!r}. Add this word to categories=.")
         fill = categories[place]

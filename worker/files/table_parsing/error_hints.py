@@ -6,7 +6,7 @@ from collections.abc import Collection, Mapping
 
 from fluffle.worker.data.raw_table import Rule
 from fluffle.worker.files.table_formats import cell_parsing
-from fluffle.worker.files.table_formats.sheet import ColumnRequest, same_name
+from fluffle.worker.files.table_formats.sheet import ColumnRequest, column_key
 from fluffle.worker.files.table_parsing.file_table import FileTable
 
 
@@ -33,7 +33,7 @@ class Remedies:
     def correct(self, cell: str) -> str:
         """Returns the ways to correct, leave out or fill such a cell."""
         table = self._table
-        said = f"Correct the cell, or leave out such rows with {self._to_drop(cell)}."
+        said = f"Correct the cell, or leave out such rows with {self._drop_rows_hint(cell)}."
         if table.wanted.only_inputs:
             said = "Correct the cell."
         rule = table.rules.get(self._place)
@@ -52,9 +52,9 @@ class Remedies:
     def other_column(self) -> str:
         """Returns the remedy that does without this column."""
         wanted = self._table.wanted
-        if same_name(self._name) in map(same_name, wanted.targets):
+        if column_key(self._name) in map(column_key, wanted.targets):
             return "To learn another column, change target=."
-        if wanted.client and same_name(self._name) == same_name(wanted.client):
+        if wanted.client and column_key(self._name) == column_key(wanted.client):
             return "To use another column, change client=."
         if wanted.is_like:
             return "The training data have numbers in this column."
@@ -69,7 +69,9 @@ class Remedies:
         rule = table.rules.get(self._place)
         if rule is not None and not table.wanted.is_like and not cell_parsing.is_date(error.cell):
             remedies.append(self._as_categories())
-            if rule.column.name not in table.with_words() and not cell_parsing.number(error.cell):
+            if rule.column.name not in table.with_words() and not cell_parsing.parse_number(
+                error.cell
+            ):
                 fill = "" if rule.takes_gaps else ", fill='mean'"
                 remedies.append(f"If it means a missing value, add missing={[error.cell]!r}{fill}.")
         return f"{error}. {' '.join(remedies)}"
@@ -81,10 +83,10 @@ class Remedies:
             return "empty these cells"
         if rule is not None and rule.takes_gaps:
             return f"add missing={{{self._name!r}: [{number}]}}"
-        return f"add {self._to_drop(str(number))}"
+        return f"add {self._drop_rows_hint(str(number))}"
 
-    def _to_drop(self, cell: str) -> str:
-        return to_drop(self._table.wanted, self._table.rules.values(), self._name, cell)
+    def _drop_rows_hint(self, cell: str) -> str:
+        return drop_rows_hint(self._table.wanted, self._table.rules.values(), self._name, cell)
 
     def _as_categories(self) -> str:
         """Returns the remedy for all features with words at once."""
@@ -93,7 +95,7 @@ class Remedies:
         return f"If the cells are categories, write categories={[*names]!r}."
 
 
-def to_drop(wanted: ColumnRequest, rules: Collection[Rule], column: str, cell: str) -> str:
+def drop_rows_hint(wanted: ColumnRequest, rules: Collection[Rule], column: str, cell: str) -> str:
     """Returns the argument that also leaves out the rows with this cell in this column. If a
     feature may have empty cells, the argument names the column, so that the other rows stay.
     """

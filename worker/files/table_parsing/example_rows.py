@@ -37,9 +37,9 @@ def example_rows(sheet: Sheet, keep_totals: bool) -> tuple[NDArray[np.int64], di
     rows = np.arange(len(sheet.columns[0]))
     if sheet.has_only_examples:
         return rows, {}
-    empty = _like(sheet, rows, [""] * len(sheet.names))
+    empty = _matching_rows(sheet, rows, [""] * len(sheet.names))
     rows = np.delete(rows, empty)
-    heads = _like(sheet, rows, sheet.names)
+    heads = _matching_rows(sheet, rows, sheet.names)
     if len(heads) and _could_be_example(sheet.names):
         sheet.doubts.append(f"{sheet.place(int(heads[0]))} equals the header, and is read as a row")
         heads = heads[:0]
@@ -67,21 +67,21 @@ def example_rows(sheet: Sheet, keep_totals: bool) -> tuple[NDArray[np.int64], di
 
 def rows_of_empty_cells(sheet: Sheet, end: int) -> NDArray[np.int64]:
     """Returns the rows such as ``,,,`` before ``end``, of which pandas would also make a row."""
-    empty = _like(sheet, np.arange(end), [""] * len(sheet.names))
+    empty = _matching_rows(sheet, np.arange(end), [""] * len(sheet.names))
     return np.setdiff1d(empty, np.array(sheet.blank_lines(), np.int64)) if len(empty) else empty
 
 
 def _could_be_example(names: list[str]) -> bool:
     """Returns whether a header has only numbers, as pandas writes it for columns without names."""
-    return bool(names[0]) and all(cell_parsing.number(name) for name in names if name)
+    return bool(names[0]) and all(cell_parsing.parse_number(name) for name in names if name)
 
 
-def _like(sheet: Sheet, rows: NDArray[np.int64], texts: list[str]) -> NDArray[np.int64]:
+def _matching_rows(sheet: Sheet, rows: NDArray[np.int64], texts: list[str]) -> NDArray[np.int64]:
     """Returns only the rows that have these texts in their cells."""
     for column, text in zip(sheet.columns, texts, strict=True):
         if not len(rows):
             break
-        rows = rows[arrow_columns.bare(arrow_columns.cells_of(column, rows), text)]
+        rows = rows[arrow_columns.exact_text_mask(arrow_columns.cells_of(column, rows), text)]
     return rows
 
 
@@ -102,7 +102,7 @@ def _notes(sheet: Sheet, rows: NDArray[np.int64]) -> int:
     """Returns how many of the last rows have only one cell, with text in it."""
     for count, row in enumerate(rows[:0:-1]):
         filled = [cell for cell in _cells(sheet, row) if cell]
-        if len(filled) != 1 or cell_parsing.number(filled[0]):
+        if len(filled) != 1 or cell_parsing.parse_number(filled[0]):
             return count
     return max(0, len(rows) - 1)
 
@@ -120,7 +120,7 @@ def _statistics(sheet: Sheet, rows: NDArray[np.int64]) -> int:
     for count in range(named, 1, -1):
         above = len(rows) - count
         if all(
-            _describes([[*column[:above], column[row]] for column in read])
+            _ends_in_statistics([[*column[:above], column[row]] for column in read])
             for row in range(above, len(rows))
         ):
             return count
@@ -135,8 +135,10 @@ def _subtotals(sheet: Sheet, rows: NDArray[np.int64]) -> NDArray[np.int64]:
     called = np.zeros(len(rows), bool)
     for column in sheet.columns:
         cells_here = arrow_columns.cells_of(column, rows)
-        if arrow_columns.is_text(column) and not cell_parsing.number(cells_here[0].as_py() or "0"):
-            called |= arrow_columns.matching(cells_here, _SUBTOTAL)
+        if arrow_columns.is_text(column) and not cell_parsing.parse_number(
+            cells_here[0].as_py() or "0"
+        ):
+            called |= arrow_columns.regex_mask(cells_here, _SUBTOTAL)
     places = np.flatnonzero(called)
     if len(places) < 2:  # only the last row can be a single total
         return rows[:0]
@@ -162,7 +164,7 @@ def _label(row: list[str]) -> str:
 
 def _read(sheet: Sheet, rows: NDArray[np.int64]) -> _Read:
     return [
-        [*map(cell_parsing.number, arrow_columns.texts(column.take(rows)))]
+        [*map(cell_parsing.parse_number, arrow_columns.texts(column.take(rows)))]
         for column in sheet.columns
     ]
 
@@ -182,7 +184,7 @@ def _is_sum(read: _Read) -> bool:
     return False
 
 
-def _describes(read: _Read) -> bool:
+def _ends_in_statistics(read: _Read) -> bool:
     """Returns whether the last cell of each column of numbers is a statistic of the others."""
     return any(columns and all(map(_is_statistic, columns)) for columns in _numbers(read))
 
@@ -213,7 +215,7 @@ def _is_total(sheet: Sheet, rows: NDArray[np.int64]) -> bool:
     label = next((place for place, cell in enumerate(last) if cell), 0)
     if not TOTAL.fullmatch(_label(last)):
         return False
-    if arrow_columns.bare(sheet.columns[label], last[label]).sum() > 1:
+    if arrow_columns.exact_text_mask(sheet.columns[label], last[label]).sum() > 1:
         return False  # the word occurs in other rows, too
     lacks = any(not cell and above for cell, above in zip(last, first, strict=True))
     return lacks or any(

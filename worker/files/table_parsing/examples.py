@@ -17,32 +17,38 @@ from numpy.typing import NDArray
 from fluffle.schemas import UserError
 from fluffle.schemas.metadata.table_encoding import TableFormat
 from fluffle.worker.data.alignment import description_of
-from fluffle.worker.data.client_data import ClientData, doubts_about_empty
-from fluffle.worker.data.column_summaries import doubts_about_clients
-from fluffle.worker.data.declared_classes import doubts_about_numbers, numbered
+from fluffle.worker.data.client_data import ClientData, empty_client_warnings
+from fluffle.worker.data.column_summaries import client_skew_warnings
+from fluffle.worker.data.declared_classes import encode_classes, numbering_warnings
 from fluffle.worker.data.description import checksum_of
 from fluffle.worker.data.reading_context import check_declared
-from fluffle.worker.data.timestamps import as_times, doubts_about_times
+from fluffle.worker.data.timestamps import as_times, time_warnings
 from fluffle.worker.files.folder_listing import stem_of
-from fluffle.worker.files.reading_summary import line, passed_over, several, shortened, some
-from fluffle.worker.files.table_formats.dispatch import opened
-from fluffle.worker.files.table_formats.sheet import ColumnRequest, NoRows, Sheet, same_name
-from fluffle.worker.files.table_parsing.column_values import Column
+from fluffle.worker.files.reading_summary import (
+    condense_warnings,
+    format_count,
+    format_names,
+    format_skipped,
+    line,
+)
+from fluffle.worker.files.table_formats.dispatch import read_or_refuse
+from fluffle.worker.files.table_formats.sheet import ColumnRequest, NoRows, Sheet, column_key
+from fluffle.worker.files.table_parsing.column_values import ColumnReader
 from fluffle.worker.files.table_parsing.encoding_arguments import EncodingRequest
-from fluffle.worker.files.table_parsing.error_hints import to_drop
+from fluffle.worker.files.table_parsing.error_hints import drop_rows_hint
 from fluffle.worker.files.table_parsing.feature_choice import choose_features
 from fluffle.worker.files.table_parsing.features import Features
 from fluffle.worker.files.table_parsing.file_table import FileTable
-from fluffle.worker.files.table_parsing.name_warnings import doubts_about, without_point_zero
+from fluffle.worker.files.table_parsing.name_warnings import name_warnings, without_point_zero
 from fluffle.worker.files.table_parsing.source_files import TableSource
 from fluffle.worker.files.table_parsing.target_column import TargetColumn
 from fluffle.worker.files.table_parsing.warnings import (
-    doubts_about_codes,
-    doubts_about_columns,
-    doubts_about_encoding,
-    doubts_about_groups,
+    class_code_warnings,
+    column_warnings,
+    encoding_warnings,
     facts_about_encoding,
     facts_about_examples,
+    group_warnings,
 )
 
 #: With fewer rows, two files often happen to have the same rows.
@@ -84,7 +90,7 @@ class _Reading:
     rows_left_out: Counter[str] = field(default_factory=Counter)
     #: For each description of columns that are left out: the number of files that have them.
     columns_left_out: Counter[str] = field(default_factory=Counter)
-    #: As ``FileTable.missing``, by ``same_name`` of the column.
+    #: As ``FileTable.missing``, by ``column_key`` of the column.
     missing: Counter[str] = field(default_factory=Counter)
     format: TableFormat | None = None
     unread: tuple[str, ...] = ()
@@ -96,12 +102,12 @@ class _Reading:
         if self.features is None:
             if not own_features:
                 raise UserError(
-                    f"{file} has no column from which a model can learn {some(wanted.targets)}. "
-                    "Name one in features=[…]."
+                    f"{file} has no column from which a model can learn "
+                    f"{format_names(wanted.targets)}. Name one in features=[…]."
                 )
             self.features = Features(self.request.rules(own_features, str(file)))
-        known = set(map(same_name, self.features.names))
-        left_out += [f"column {name}" for name in own_features if same_name(name) not in known]
+        known = set(map(column_key, self.features.names))
+        left_out += [f"column {name}" for name in own_features if column_key(name) not in known]
         self.parts.append(_part(table, self.features, file))
         self.unread = tuple(unread)
         if table.has_decimal_comma:
@@ -112,7 +118,7 @@ class _Reading:
         self.rows_left_out.update(+table.left_out)
         self.columns_left_out.update(left_out)
         for name, count in table.missing.items():
-            self.missing[same_name(name)] += count
+            self.missing[column_key(name)] += count
         _check_same_kind(wanted, self.parts[0], self.parts[-1])
         for name in self.parts[-1].units:
             first = self.first_with.setdefault(name, self.parts[-1])
@@ -134,7 +140,7 @@ class _Reading:
                 yield kind
             else:
                 # The plural of "row of units" is "rows of units", and of "empty row" "empty rows".
-                yield several(
+                yield format_count(
                     count, kind, re.sub(r"(?<=^row)\b|(?<=^line)\b|$", "s", kind, count=1)
                 )
         for columns, count in self.columns_left_out.items():
@@ -157,16 +163,18 @@ def read_tables(
     without_rows: dict[Path, NoRows] = {}
     for file in files:
         try:
-            sheet = _with_columns(opened(file, read), source.cells_in_path(file))
+            sheet = _with_columns(read_or_refuse(file, read), source.cells_in_path(file))
             reading.add(file, FileTable(str(file), sheet, wanted))
         except NoRows as error:
             without_rows[file] = error
     if reading.features is None or not reading.parts:
         raise without_rows[files[0]]
-    return _finished(_joined(source, wanted, reading), source, wanted, reading, [*without_rows])
+    return _finalise_examples(
+        _join_files(source, wanted, reading), source, wanted, reading, [*without_rows]
+    )
 
 
-def _finished(
+def _finalise_examples(
     data: ClientData,
     source: TableSource,
     wanted: ColumnRequest,
@@ -178,20 +186,22 @@ def _finished(
     path = source.path
     features = reading.features.names
     units = reading.units()
-    about_columns = [*doubts_about_columns(wanted, reading.features, data)]
+    about_columns = [*column_warnings(wanted, reading.features, data)]
     encoded = reading.features.encoded(data.x, units, path)
-    left_out = [*reading.left_out(), *passed_over(source.choice.left_out)]
+    left_out = [*reading.left_out(), *format_skipped(source.choice.left_out)]
     if source.by_file:
-        reading.doubts += doubts_about_empty([*map(stem_of, without_rows)])
+        reading.doubts += empty_client_warnings([*map(stem_of, without_rows)])
     elif without_rows:
-        left_out.append(f"{several(len(without_rows), 'file')} without rows")
+        left_out.append(f"{format_count(len(without_rows), 'file')} without rows")
     if encoded is not None:
-        about_columns = [*doubts_about_encoding(encoded, path), *about_columns]
+        about_columns = [*encoding_warnings(encoded, path), *about_columns]
         data = replace(data, x=encoded.table.inputs(encoded.encoding), encoded=encoded)
     data = replace(data, columns=encoded.encoding.inputs if encoded else tuple(features))
-    about_clients = doubts_about_clients(description_of(data.examples), data.x, data.owners)
-    doubts = shortened([*about_columns, *reading.doubts, *_copies(reading.parts), *about_clients])
-    facts = [several(len(reading.parts), "file")] if path.is_dir() else []
+    about_clients = client_skew_warnings(description_of(data.examples), data.x, data.owners)
+    doubts = condense_warnings(
+        [*about_columns, *reading.doubts, *_duplicate_warnings(reading.parts), *about_clients]
+    )
+    facts = [format_count(len(reading.parts), "file")] if path.is_dir() else []
     facts += facts_about_examples(wanted, features, data, units)
     facts += facts_about_encoding(encoded) if encoded else ()
     return replace(
@@ -202,7 +212,7 @@ def _finished(
         missing=tuple(
             (name, count)
             for name in (*features, *wanted.targets)
-            if (count := reading.missing[same_name(name)])
+            if (count := reading.missing[column_key(name)])
         ),
         columns_are_listed=wanted.features is not None,
         targets=() if isinstance(wanted.target, str) else tuple(wanted.targets),
@@ -210,27 +220,25 @@ def _finished(
     )
 
 
-def _joined(source: TableSource, wanted: ColumnRequest, reading: _Reading) -> ClientData:
+def _join_files(source: TableSource, wanted: ColumnRequest, reading: _Reading) -> ClientData:
     """Joins the files' examples, and numbers their classes and clients."""
     parts = reading.parts
     path = str(source.path)
     y = np.concatenate([part.y for part in parts])
     assert reading.features is not None
-    dropping = partial(to_drop, wanted, reading.features.rules)
+    dropping = partial(drop_rows_hint, wanted, reading.features.rules)
     classes: tuple[str, ...] = ()
     if parts[0].has_words:
         if wanted.classes is None and wanted.target_kind is None:
-            reading.doubts += doubts_about(wanted.targets[0], y, "class", dropping)
+            reading.doubts += name_warnings(wanted.targets[0], y, "class", dropping)
         if wanted.has_classes_of_like:
             _check_like_classes(y, wanted, path)
-        y, classes = numbered(
+        y, classes = encode_classes(
             y, wanted.classes, path, target=str(wanted.target), order=wanted.class_order
         )
         if wanted.classes is None:
             present = [classes[number] for number in np.unique(y)]
-            reading.doubts += doubts_about_numbers(
-                present, classes, wanted.class_order, "like=train"
-            )
+            reading.doubts += numbering_warnings(present, classes, wanted.class_order, "like=train")
     elif y.dtype.kind == "f":  # some files have only whole numbers
         y = y.astype(np.float32)
     clients = None
@@ -238,14 +246,14 @@ def _joined(source: TableSource, wanted: ColumnRequest, reading: _Reading) -> Cl
         clients = np.concatenate([part.clients for part in parts])
     if wanted.client is not None and clients is not None:
         clients = without_point_zero(clients)
-        reading.doubts += doubts_about(wanted.client, clients, "client", dropping)
+        reading.doubts += name_warnings(wanted.client, clients, "client", dropping)
     x = np.concatenate([part.x for part in parts])
     times = None
     if wanted.time:
         texts = np.concatenate([part.times for part in parts])
         times = as_times(texts, f"{path}, column {wanted.time!r}", wanted.time_format)
         if wanted.time_format is None:
-            reading.doubts += doubts_about_times(texts, times, wanted.time)
+            reading.doubts += time_warnings(texts, times, wanted.time)
     data = replace(
         ClientData.by_name(x, y, clients, path, classes),
         groups=np.concatenate([part.groups for part in parts]) if wanted.group else None,
@@ -254,8 +262,8 @@ def _joined(source: TableSource, wanted: ColumnRequest, reading: _Reading) -> Cl
         format=reading.format,
         unread=reading.unread,
     )
-    reading.doubts += doubts_about_codes(wanted, data)
-    reading.doubts += doubts_about_groups(wanted, data, dropping)
+    reading.doubts += class_code_warnings(wanted, data)
+    reading.doubts += group_warnings(wanted, data, dropping)
     return data
 
 
@@ -265,12 +273,13 @@ def _check_like_classes(y: NDArray[np.str_], wanted: ColumnRequest, path: str) -
     if others := [name for name in np.unique(y).tolist() if name not in known]:
         raise UserError(
             f"{path}: {wanted.target} has the class {others[0]!r}, but like= has only "
-            f"{some(known)}. Correct it, or add it to classes=[…] of the training data. For "
+            f"{format_names(known)}. Correct it, or add it to classes=[…] of the training data. "
+            "For "
             'another kind of target, write classes=[…] or target_kind="numbers" here.'
         )
 
 
-def _copies(parts: Sequence[_Part]) -> Iterator[str]:
+def _duplicate_warnings(parts: Sequence[_Part]) -> Iterator[str]:
     """Yields a warning for each file that has the same rows as an earlier file."""
     file_with: dict[int, Path] = {}
     for part in parts:
@@ -313,9 +322,9 @@ def _part(table: FileTable, features: Features, file: Path) -> _Part:
     else:
         y = np.empty((len(x), len(wanted.targets)), np.float32)
         for index, name in enumerate(wanted.targets):
-            y[:, index], units[name] = Column.named(table, name).numbers()
+            y[:, index], units[name] = ColumnReader.named(table, name).numbers()
     clients, groups, times = (
-        Column.named(table, name).identifiers(kind) if name else np.array([], np.str_)
+        ColumnReader.named(table, name).identifiers(kind) if name else np.array([], np.str_)
         for kind, name in (
             ("client", wanted.client),
             ("group", wanted.group),

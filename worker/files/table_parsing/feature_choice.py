@@ -9,10 +9,10 @@ from typing import NamedTuple
 import numpy as np
 import pyarrow as pa
 
-from fluffle.worker.files.reading_summary import several, some
+from fluffle.worker.files.reading_summary import format_count, format_names
 from fluffle.worker.files.table_formats.sheet import Sheet
 from fluffle.worker.files.table_parsing import arrow_columns
-from fluffle.worker.files.table_parsing.column_values import Column
+from fluffle.worker.files.table_parsing.column_values import ColumnReader
 from fluffle.worker.files.table_parsing.file_table import FileTable
 from fluffle.worker.type_aliases import ArrowColumn
 
@@ -56,10 +56,10 @@ def choose_features(table: FileTable, may_be_empty: Callable[[str], bool]) -> Fe
             "To leave it out, list the others in features=[…]"
         )
     if empty:
-        names = some([name for name in empty if name])
-        left_out.append(several(len(empty), "empty column") + (f" ({names})" if names else ""))
+        names = format_names([name for name in empty if name])
+        left_out.append(format_count(len(empty), "empty column") + (f" ({names})" if names else ""))
     if unused:
-        left_out.append(f"{several(len(unused), 'column')} ({some(unused)})")
+        left_out.append(f"{format_count(len(unused), 'column')} ({format_names(unused)})")
     return FeatureChoice(features, left_out, unused)
 
 
@@ -67,13 +67,16 @@ def _is_empty(sheet: Sheet, place: int) -> bool:
     if place in sheet.uncomputed:
         return False
     column = sheet.columns[place]
-    return bool(arrow_columns.bare(column[:1], "").all() and arrow_columns.bare(column, "").all())
+    return bool(
+        arrow_columns.exact_text_mask(column[:1], "").all()
+        and arrow_columns.exact_text_mask(column, "").all()
+    )
 
 
 def _kind_of_index(table: FileTable, place: int) -> str:
     """If the column only identifies the rows, returns how, such as "row numbers". Else ""."""
     name = table.sheet.names[place]
-    column = Column(table, place)
+    column = ColumnReader(table, place)
     if _INDEX.fullmatch(name):
         return "row numbers"
     if name in table.sheet.index:

@@ -11,7 +11,7 @@ from fluffle.schemas import UserError
 from fluffle.schemas.metadata.table_encoding import MAX_CATEGORIES, ColumnEncoding
 from fluffle.worker.data.raw_table import Encoded, RawTable, Rule
 from fluffle.worker.data.reading_context import check_may_learn
-from fluffle.worker.files.table_parsing.column_values import Column
+from fluffle.worker.files.table_parsing.column_values import ColumnReader
 from fluffle.worker.files.table_parsing.file_table import FileTable
 
 #: So many different cells are too many categories, even if some differ only in blanks.
@@ -33,7 +33,7 @@ class Features:
         units = {}
         for feature, rule in enumerate(self.rules):
             name = rule.column.name
-            whole = Column.named(table, name)
+            whole = ColumnReader.named(table, name)
             # Counted first, because looking at each word of a free text would take long.
             if rule.column.categories is not None and whole.variety() > _MAX_CELLS:
                 raise self._too_many(feature, table.source)

@@ -10,12 +10,12 @@ import numpy as np
 from numpy.typing import NDArray
 from pyarrow import compute
 
-from fluffle.base.errors import nearest
+from fluffle.base.errors import closest_name
 from fluffle.schemas import UserError
 from fluffle.worker.data.raw_table import Rule
-from fluffle.worker.files.reading_summary import some
+from fluffle.worker.files.reading_summary import format_names
 from fluffle.worker.files.table_formats import cell_parsing
-from fluffle.worker.files.table_formats.sheet import ColumnRequest, NoRows, Sheet, same_name
+from fluffle.worker.files.table_formats.sheet import ColumnRequest, NoRows, Sheet, column_key
 from fluffle.worker.files.table_parsing import arrow_columns
 from fluffle.worker.files.table_parsing.example_rows import example_rows, rows_of_empty_cells
 
@@ -34,7 +34,7 @@ class FileTable:
         self._alike: dict[str, list[int]] = {}
         for place, name in enumerate(sheet.names):
             self._places.setdefault(name, []).append(place)
-            self._alike.setdefault(same_name(name), []).append(place)
+            self._alike.setdefault(column_key(name), []).append(place)
         #: The places of the columns that the user has named.
         self.named = {self.place_of(name) for name in wanted.named}
         #: The rows of the sheet that are examples.
@@ -50,7 +50,7 @@ class FileTable:
         targets = [*map(self.place_of, wanted.targets)]
         places = Counter([*targets, *map(self.place_of, wanted.features or ())])
         if twice := [sheet.names[place] for place, count in places.items() if count > 1]:
-            self.doubts.append(f"target= and features= together name {some(twice)} twice")
+            self.doubts.append(f"target= and features= together name {format_names(twice)} twice")
         is_classes = wanted.classes is not None or wanted.target_kind == "classes"
         #: The places of the columns that are read as numbers.
         self._numeric = set() if is_classes else {*targets}
@@ -69,13 +69,13 @@ class FileTable:
             has_cell = np.zeros(len(self.rows), bool)
             for place in places:
                 column = arrow_columns.cells_of(self.sheet.columns[place], self.rows)
-                found = arrow_columns.equal_to(column, cell) | arrow_columns.bare(
+                found = arrow_columns.equal_to(column, cell) | arrow_columns.exact_text_mask(
                     column, cell + cell_parsing.OWN
                 )
                 self.missing[self.sheet.names[place]] += int(found.sum())
                 has_cell |= found
                 if found.any():
-                    self._doubt_dropping(place, cell)
+                    self._warn_about_dropping(place, cell)
             self.rows = self.rows[~has_cell]
             self.left_out[f"row with {cell or 'an empty cell'}"] += int(has_cell.sum())
         if not len(self.rows):
@@ -94,7 +94,7 @@ class FileTable:
             return [(str(cell), {self.place_of(name)}) for name in given for cell in given[name]]
         return [(str(cell), self._numeric | self.named | self.rules.keys()) for cell in given]
 
-    def _doubt_dropping(self, place: int, cell: str) -> None:
+    def _warn_about_dropping(self, place: int, cell: str) -> None:
         """Warn if rows are left out for a cell that ``fill`` is meant for."""
         rule = self.rules.get(place)
         if rule is None or isinstance(self.wanted.drop_rows_with, Mapping):
@@ -121,8 +121,10 @@ class FileTable:
             return False
         first = {cell.strip() for cell in arrow_columns.texts(column.take(self.rows[:SAMPLE_ROWS]))}
         words = [cell for cell in first if not cell_parsing.is_missing(cell)]
-        are_others = (cell_parsing.number(word) or cell_parsing.is_date(word) for word in words)
-        return not cell_parsing.are_truths(words) and not any(are_others)
+        are_others = (
+            cell_parsing.parse_number(word) or cell_parsing.is_date(word) for word in words
+        )
+        return not cell_parsing.are_booleans(words) and not any(are_others)
 
     def likely_marks(self, words: Sequence[str]) -> set[str]:
         """Returns the decimal marks that are likely for cells such as 1.234 or 1,234.
@@ -156,14 +158,14 @@ class FileTable:
         for place in places:
             if arrow_columns.is_text(self.sheet.columns[place]):
                 column = arrow_columns.cells_of(self.sheet.columns[place], self.rows).fill_null("")
-                marks |= cell_parsing.evidence(
+                marks |= cell_parsing.decimal_marks(
                     compute.utf8_trim_whitespace(column).unique().to_pylist()
                 )
         return marks
 
     def place_of(self, name: str) -> int:
         """Raises: UserError if the file has no such column, or several."""
-        places = self._places.get(name) or self._alike.get(same_name(name), [])
+        places = self._places.get(name) or self._alike.get(column_key(name), [])
         if len(places) == 1:
             return places[0]
         if places:
@@ -171,9 +173,9 @@ class FileTable:
                 f"{self.source} has several columns with the name {name!r}. Rename them, or list "
                 "other columns in features=[…]."
             )
-        near = nearest(name, self.sheet.names)
+        near = closest_name(name, self.sheet.names)
         meant = f". Did you mean {near!r}?" if near else "."
-        there = " ".join(some(self.sheet.names, 20).split())
+        there = " ".join(format_names(self.sheet.names, 20).split())
         said = f"{self.source} has no column {name!r}{meant} Its columns: {there}"
         if not near and self._header_looks_like_row():
             said += (
@@ -185,7 +187,7 @@ class FileTable:
     def _header_looks_like_row(self) -> bool:
         """Returns whether a column's name is a number, or one of the column's first cells."""
         return self.sheet.may_lack_header and any(
-            cell_parsing.number(name)
-            or (name and arrow_columns.bare(column[:SAMPLE_ROWS], name).any())
+            cell_parsing.parse_number(name)
+            or (name and arrow_columns.exact_text_mask(column[:SAMPLE_ROWS], name).any())
             for name, column in zip(self.sheet.names, self.sheet.columns, strict=True)
         )

@@ -8,8 +8,8 @@ from collections.abc import Callable, Iterator, Set
 import numpy as np
 from numpy.typing import NDArray
 
-from fluffle.worker.data.spellings import PART, alike
-from fluffle.worker.files.reading_summary import several
+from fluffle.worker.data.spellings import PART, spelling_key
+from fluffle.worker.files.reading_summary import format_count
 from fluffle.worker.files.table_formats import cell_parsing
 
 
@@ -30,7 +30,7 @@ def without_point_zero(names: NDArray[np.str_], known: Set[str] | None = None) -
     return np.array(words, np.str_)[rows]
 
 
-def doubts_about(
+def name_warnings(
     column: str,
     names: NDArray[np.str_],
     kind: str,
@@ -41,11 +41,11 @@ def doubts_about(
     names: the name in each row. kind: "class" or "client".
     dropping: returns the reader's argument that leaves out a column's cell, if it has one.
     """
-    yield from doubts_about_gaps(column, names, kind, dropping)
+    yield from missing_name_warnings(column, names, kind, dropping)
     words: list[str] = np.unique(names).tolist()
     spellings: dict[str, list[str]] = {}
     for word in words:
-        spellings.setdefault(alike(word), []).append(word)
+        spellings.setdefault(spelling_key(word), []).append(word)
     for similar in [*spellings.values(), cell_parsing.two_spellings(words) or ()]:
         if len(similar) > 1:
             yield (
@@ -59,15 +59,15 @@ def doubts_about(
         )
 
 
-def doubts_about_gaps(
+def missing_name_warnings(
     column: str, names: NDArray[np.str_], kind: str, dropping: Callable[[str, str], str] | None
 ) -> Iterator[str]:
-    """As ``doubts_about``, but only for the names that may stand for a missing value."""
+    """As ``name_warnings``, but only for the names that may stand for a missing value."""
     distinct, counts = np.unique(names, return_counts=True)
     for word, count in zip(distinct.tolist(), counts.tolist(), strict=True):
         if cell_parsing.may_be_missing(word):
             remedy = f"add {dropping(column, word)}" if dropping else "remove these rows"
             yield (
-                f"{column}: {word} in {several(count, 'row')} is read as a {kind}. If it means a "
-                f"missing value, {remedy}"
+                f"{column}: {word} in {format_count(count, 'row')} is read as a {kind}. If it "
+                f"means a missing value, {remedy}"
             )

@@ -11,23 +11,28 @@ from urllib.parse import unquote
 
 from fluffle.schemas import UserError
 from fluffle.worker.files.folder_listing import (
-    Choice,
+    ChosenFiles,
     Patterns,
     check_clients,
     choose_files,
-    inside,
-    packed,
+    compressed_endings,
     parts_of_data_set,
-    read_each_part,
+    split_folder_hint,
     stem_of,
+    visible_entries,
 )
 from fluffle.worker.files.table_formats.sheet import ColumnRequest
 
 _TEXTS = (".csv", ".tsv")
 _WORKBOOKS = (".xlsx", ".xlsm", ".xlsb", ".xls", ".ods")
 #: The endings of tables, in groups. Of a folder, only the first group that occurs is read.
-TABLE_SUFFIXES = (_TEXTS, (".tab", *packed([*_TEXTS, ".tab"])), _WORKBOOKS, packed(_WORKBOOKS))
-PARQUET_SUFFIXES = ((".parquet",), (".pq", *packed([".parquet", ".pq"])))
+TABLE_SUFFIXES = (
+    _TEXTS,
+    (".tab", *compressed_endings([*_TEXTS, ".tab"])),
+    _WORKBOOKS,
+    compressed_endings(_WORKBOOKS),
+)
+PARQUET_SUFFIXES = ((".parquet",), (".pq", *compressed_endings([".parquet", ".pq"])))
 #: Files in which Spark and Dask save one table: part-00000-5f1….parquet, part.0.parquet.
 _PIECE = re.compile(r"part(?:-\d{5}\b|\.\d+$).*")
 
@@ -40,7 +45,7 @@ class TableSource(NamedTuple):
     """The files to read, and what names their clients."""
 
     path: Path
-    choice: Choice
+    choice: ChosenFiles
     #: The column that names the clients, or None.
     client: str | None
     #: Whether each file is a client.
@@ -71,10 +76,10 @@ def source_of(
     if not path.is_dir():
         if files is not None and path.exists():
             raise UserError(f"{path} is not a folder. Omit files=")
-        return TableSource(path, Choice([path], [], []), wanted.client, bool(by_file))
+        return TableSource(path, ChosenFiles([path], [], []), wanted.client, bool(by_file))
     patterns = Patterns.of(files)
     try:
-        choice = choose_files(path, inside(path), formats, patterns)
+        choice = choose_files(path, visible_entries(path), formats, patterns)
     except UserError:
         choice = choose_files(path, [*partitioned_paths(path)], formats, patterns)
     if wanted.client is not None or by_file is not None:
@@ -93,14 +98,14 @@ def source_of(
     if in_path:
         return TableSource(path, choice, next(iter(columns), None))
     if not patterns.included:
-        check_clients(choice.files, read_each_part)
+        check_clients(choice.files, split_folder_hint)
     are_pieces = all(_PIECE.fullmatch(stem_of(file)) for file in choice.files)
     return TableSource(path, choice, None, by_file=not are_pieces)
 
 
 def partitioned_paths(folder: Path) -> Iterator[Path]:
     """Yields what a folder contains. For a subfolder ``COLUMN=VALUE``, yields what it contains."""
-    for path in inside(folder):
+    for path in visible_entries(folder):
         if path.is_dir() and "=" in path.name:
             yield from partitioned_paths(path)
         else:

@@ -12,7 +12,7 @@ from pyarrow import compute
 
 from fluffle.worker.files.table_formats import cell_parsing
 from fluffle.worker.files.table_parsing import arrow_columns
-from fluffle.worker.files.table_parsing.column_values import Column, Values
+from fluffle.worker.files.table_parsing.column_values import ColumnReader, Values
 from fluffle.worker.files.table_parsing.name_warnings import without_point_zero
 
 #: Up to this number of different cells, a target can be classes although no cell repeats.
@@ -22,7 +22,7 @@ _MAX_DOUBTFUL = 100
 _AS_CLASSES = 'If the cells are classes, add target_kind="classes".'
 
 
-class TargetColumn(Column):
+class TargetColumn(ColumnReader):
     """The only target of a table. Several targets are always numbers."""
 
     def read(self) -> Values:
@@ -49,12 +49,12 @@ class TargetColumn(Column):
 
     def _by_cells(self, has_codes: bool) -> Values:
         """has_codes: whether a cell is a number with a zero in front, such as 007."""
-        words, rows = arrow_columns.coded(self.trimmed)
+        words, rows = arrow_columns.factorise(self.trimmed)
         if "" in words:
             self._refuse_cell("", self._remedies.missing(""))
-        if cell_parsing.are_truths(words):
+        if cell_parsing.are_booleans(words):
             return self._as_numbers()
-        numbers = [cell_parsing.number(word) for word in words]
+        numbers = [cell_parsing.parse_number(word) for word in words]
         if not all(numbers):
             self._check_words(words, rows, np.array([*map(bool, numbers)]))
         elif has_codes and len({word.lstrip("0") for word in words}) < len(words):
@@ -62,9 +62,9 @@ class TargetColumn(Column):
             return self._as_numbers()
         elif not has_codes:
             try:
-                values = self._parsed(whole=True)
+                values = self._parse_numbers(whole=True)
             except cell_parsing.NoNumber as error:
-                self._doubt_classes(words, error.cell, str(error))
+                self._warn_about_classes(words, error.cell, str(error))
             else:
                 return values._replace(array=self._finite(values.array))
         return Values(self._names())
@@ -77,8 +77,8 @@ class TargetColumn(Column):
         """Returns a target that has a type in the file."""
         column = self._cells
         if pa.types.is_temporal(column.type) and self._table.wanted.target_kind is None:
-            words, _ = arrow_columns.coded(column)
-            self._doubt_classes(words, words[0], f"{words[0]!r} is a date or a time")
+            words, _ = arrow_columns.factorise(column)
+            self._warn_about_classes(words, words[0], f"{words[0]!r} is a date or a time")
             return Values(self._names())
         whole = pa.types.is_integer(column.type) or pa.types.is_boolean(column.type)
         fits = column.type != pa.uint64() or compute.max(column).as_py() < 2**63
@@ -94,9 +94,11 @@ class TargetColumn(Column):
         first = others[0]
         if not are_numbers.any():
             if cell_parsing.is_date(first):
-                self._doubt_classes(words, first, f"{first!r} is a date or a time")
-            elif cell_parsing.look_measured(words):
-                self._doubt_classes(words, first, f"{first!r} looks like a number with extra text")
+                self._warn_about_classes(words, first, f"{first!r} is a date or a time")
+            elif cell_parsing.look_like_quantities(words):
+                self._warn_about_classes(
+                    words, first, f"{first!r} looks like a number with extra text"
+                )
             return
         if all(map(cell_parsing.may_be_missing, others)):
             self._refuse_cell(first, f"{self._remedies.missing(first)} {_AS_CLASSES}")
@@ -107,9 +109,9 @@ class TargetColumn(Column):
         are_grades = len(numbers) <= _FEW_CLASSES and all(map(str.isdecimal, numbers))
         if not are_grades and len(rows) - with_number < len(numbers):
             self._refuse_cell(first, f"{why}. {self._remedies.correct(first)} {_AS_CLASSES}")
-        self._doubt_classes(words, first, why, limit=len(rows))
+        self._warn_about_classes(words, first, why, limit=len(rows))
 
-    def _doubt_classes(
+    def _warn_about_classes(
         self, words: Sequence[str], cell: str, why: str, limit: int = _MAX_DOUBTFUL
     ) -> None:
         """Warn that the words are read as classes. Raises: UserError if hardly any word repeats, or

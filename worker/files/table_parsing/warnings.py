@@ -13,14 +13,20 @@ from fluffle.worker.data.alignment import description_of
 from fluffle.worker.data.client_data import ClientData
 from fluffle.worker.data.column_summaries import MAX_CLIENTS
 from fluffle.worker.data.description_diff import MIN_VALUES
-from fluffle.worker.data.groups import doubts_about_sharing, doubts_about_size
+from fluffle.worker.data.groups import group_size_warnings, shared_group_warnings
 from fluffle.worker.data.raw_table import Encoded
 from fluffle.worker.data.spellings import PART
-from fluffle.worker.files.reading_summary import counts_rows, is_code_of, numbers_of, several, some
+from fluffle.worker.files.reading_summary import (
+    format_classes,
+    format_count,
+    format_names,
+    is_code_of,
+    is_row_counter,
+)
 from fluffle.worker.files.table_formats import cell_parsing
 from fluffle.worker.files.table_formats.sheet import ColumnRequest
 from fluffle.worker.files.table_parsing.features import Features
-from fluffle.worker.files.table_parsing.name_warnings import doubts_about_gaps
+from fluffle.worker.files.table_parsing.name_warnings import missing_name_warnings
 
 #: With fewer rows, it is normal that many rows have their own class.
 _FEW = 8
@@ -32,42 +38,42 @@ def facts_about_examples(
     wanted: ColumnRequest, features: Sequence[str], data: ClientData, units: Mapping[str, str]
 ) -> Iterator[str]:
     """Yields the parts of ``ClientData.understood`` that describe the examples."""
-    yield several(len(data.y), "row")
+    yield format_count(len(data.y), "row")
     learnt = [f"{name} in {units[name]}" if name in units else name for name in features]
-    yield f"{'feature' if len(features) == 1 else 'features'} {some(learnt)}"
+    yield f"{'feature' if len(features) == 1 else 'features'} {format_names(learnt)}"
     if data.classes:
-        kind = numbers_of(data.classes)
+        kind = format_classes(data.classes)
     elif data.y.dtype.kind == "i":
         kind = f"whole numbers from {data.y.min()} to {data.y.max()}"
     else:
         kind = "a number" if isinstance(wanted.target, str) else "numbers"
     if unit := units.get(wanted.targets[0]):
         kind += f", in {unit}"
-    yield f"target {some(wanted.targets)} ({kind})"
+    yield f"target {format_names(wanted.targets)} ({kind})"
     if data.owners is not None:
-        yield f"{several(len(data.clients), 'client')} by {wanted.client or 'file'}"
+        yield f"{format_count(len(data.clients), 'client')} by {wanted.client or 'file'}"
     if (groups := description_of(data.examples).groups) is not None:
-        yield f"{several(len({*groups.tolist()}), 'group')} by {wanted.group}"
+        yield f"{format_count(len({*groups.tolist()}), 'group')} by {wanted.group}"
 
 
 def facts_about_encoding(encoded: Encoded) -> Iterator[str]:
     """Yields the parts of ``ClientData.understood`` that describe the encoding."""
     columns = encoded.encoding.columns
-    listed = [f"{one.name} ({some(one.categories, 5)})" for one in columns if one.categories]
+    listed = [
+        f"{one.name} ({format_names(one.categories, 5)})" for one in columns if one.categories
+    ]
     if listed:
-        yield f"categories of {some(listed)}"
+        yield f"categories of {format_names(listed)}"
     gaps = np.isnan(encoded.table.values).sum(axis=0).tolist()
     empty = [f"{count:,} of {one.name}" for one, count in zip(columns, gaps, strict=True) if count]
     if empty:
-        yield f"empty cells: {some(empty)}"
+        yield f"empty cells: {format_names(empty)}"
     if scaled := sum(one.standardize is not None for one in columns):
-        yield f"{several(scaled, 'column')} standardised"
-    yield several(len(encoded.encoding.inputs), "input")
+        yield f"{format_count(scaled, 'column')} standardised"
+    yield format_count(len(encoded.encoding.inputs), "input")
 
 
-def doubts_about_columns(
-    wanted: ColumnRequest, features: Features, data: ClientData
-) -> Iterator[str]:
+def column_warnings(wanted: ColumnRequest, features: Features, data: ClientData) -> Iterator[str]:
     """Yields warnings about columns that are probably not meant as features or as the target."""
     remedy = "choose other columns with features=[…]"
     for rule, column in zip(features.rules, data.x.T, strict=True):
@@ -80,13 +86,13 @@ def doubts_about_columns(
         if rule.column.categories is not None:
             if len(column) >= _FEW and 2 * len(np.unique(column)) > len(column):
                 yield f"almost every row has its own category of {name}. If it is a name, {remedy}"
-        elif wanted.features is None and not wanted.keep_index and counts_rows(column):
+        elif wanted.features is None and not wanted.keep_index and is_row_counter(column):
             yield f"{name} goes up by 1 from row to row. If it is a row number, {remedy}"
     if data.classes and len(data.y) >= _FEW and 2 * len(np.unique(data.y)) > len(data.y):
         yield f"almost every row has its own class of {wanted.target}. Check the target"
 
 
-def doubts_about_codes(wanted: ColumnRequest, data: ClientData) -> Iterator[str]:
+def class_code_warnings(wanted: ColumnRequest, data: ClientData) -> Iterator[str]:
     """Yields a warning if a client lacks the most frequent class of another, and has a class that
     the other lacks.
     """
@@ -103,7 +109,7 @@ def doubts_about_codes(wanted: ColumnRequest, data: ClientData) -> Iterator[str]
     for pair in permutations(codes, 2):
         own, other = (codes[client] for client in pair)
         if own.most_common()[0][0] not in other and other.keys() - own.keys():
-            first, second = (f"{some([*codes[one]])} at {one}" for one in sorted(pair))
+            first, second = (f"{format_names([*codes[one]])} at {one}" for one in sorted(pair))
             confirm = "classes=[…]" if data.classes else 'target_kind="numbers"'
             yield (
                 f"{wanted.target} has {first}, but {second}. If they mean the same, write the same "
@@ -112,20 +118,20 @@ def doubts_about_codes(wanted: ColumnRequest, data: ClientData) -> Iterator[str]
             return
 
 
-def doubts_about_groups(
+def group_warnings(
     wanted: ColumnRequest, data: ClientData, dropping: Callable[[str, str], str]
 ) -> Iterator[str]:
     """Yields warnings about names that may not stand for one patient, device or author."""
     if wanted.group is None or data.groups is None:
         return
-    gaps = [*doubts_about_gaps(wanted.group, data.groups, "group", dropping)]
-    yield from gaps or doubts_about_size(data.groups)
+    gaps = [*missing_name_warnings(wanted.group, data.groups, "group", dropping)]
+    yield from gaps or group_size_warnings(data.groups)
     # With times, every split depends on it. Otherwise, ``split`` warns if it does.
     if wanted.time and data.owners is not None and data.shared_groups is None:
-        yield from doubts_about_sharing(data.groups, data.owners)
+        yield from shared_group_warnings(data.groups, data.owners)
 
 
-def doubts_about_encoding(encoded: Encoded, path: Path) -> Iterator[str]:
+def encoding_warnings(encoded: Encoded, path: Path) -> Iterator[str]:
     """Yields warnings about the categories, and about a test file with its own encoding."""
     is_part = path.is_file() or PART.fullmatch(path.name)
     parts = PART.findall(path.name) if is_part else []
@@ -134,15 +140,15 @@ def doubts_about_encoding(encoded: Encoded, path: Path) -> Iterator[str]:
             "the encoding comes from this table. If these are test examples, read them with "
             "like=train"
         )
-    yield from doubts_about_words(encoded)
+    yield from category_warnings(encoded)
 
 
-def doubts_about_words(encoded: Encoded) -> Iterator[str]:
+def category_warnings(encoded: Encoded) -> Iterator[str]:
     """Yields warnings about categories that may be meant in another way."""
     table = encoded.table
     yield from table.unknown(encoded.encoding)
-    yield from table.respelled(encoded.encoding)
-    yield from _emptied(encoded)
+    yield from table.spelling_warnings(encoded.encoding)
+    yield from _empty_cell_warnings(encoded)
     for rule, column in zip(table.rules, encoded.encoding.columns, strict=True):
         if "categories" not in rule.to_learn:
             continue
@@ -159,7 +165,7 @@ def doubts_about_words(encoded: Encoded) -> Iterator[str]:
             )
 
 
-def _emptied(encoded: Encoded) -> Iterator[str]:
+def _empty_cell_warnings(encoded: Encoded) -> Iterator[str]:
     """Yields a warning for each column whose empty cells may have been a category such as None."""
     rows = encoded.table.rows_by_category(encoded.encoding)
     for column, values in zip(encoded.encoding.columns, encoded.table.values.T, strict=True):
@@ -167,7 +173,7 @@ def _emptied(encoded: Encoded) -> Iterator[str]:
         lost = [word for word in absent if cell_parsing.is_missing(word) and word != column.fill]
         if lost and (empty := int(np.isnan(values).sum())):
             yield (
-                f"{column.name}: the table has {several(empty, 'empty cell')}, but never the "
+                f"{column.name}: the table has {format_count(empty, 'empty cell')}, but never the "
                 f"category {lost[0]!r}. If pandas has read this word as empty, pass the original "
                 "file, or give pandas keep_default_na=False"
             )

@@ -86,7 +86,7 @@ class CharacterLstm(nn.Module):
         return logits.transpose(1, 2)
 
 
-def shifted(pictures: torch.Tensor, most: int, flips: bool) -> torch.Tensor:
+def random_shift(pictures: torch.Tensor, most: int, flips: bool) -> torch.Tensor:
     """Returns each picture moved at random by up to ``most`` pixels, with a black border. With
     ``flips``, every second picture on average is also mirrored.
 

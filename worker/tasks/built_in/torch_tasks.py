@@ -52,9 +52,9 @@ class _ResNet(_StoredTorchTask):
         return ResNet18(self.outputs, lambda channels: nn.GroupNorm(_GROUPS, channels))
 
     def augment(self, x: Nested) -> Nested:
-        from fluffle.worker.tasks.built_in.torch_networks import shifted
+        from fluffle.worker.tasks.built_in.torch_networks import random_shift
 
-        return shifted(x, 4, flips=self.data != "svhn")
+        return random_shift(x, 4, flips=self.data != "svhn")
 
     def preprocess(self, x: Nested) -> Nested:
         from fluffle.worker.tasks.built_in.torch_networks import constant

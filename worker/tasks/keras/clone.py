@@ -22,10 +22,10 @@ if TYPE_CHECKING:
     import keras
 
 
-def twin_of(model: keras.Model) -> keras.Model:
+def copy_model(model: keras.Model) -> keras.Model:
     """Returns an independent copy with the same weights."""
     try:
-        with all_found(model):
+        with custom_objects_scope(model):
             twin = _untrained(model)
         _adapt(twin, model)
         if model.weights:  # a model that was never called may have inner models with weights
@@ -47,7 +47,7 @@ _RENAMING = threading.Lock()
 
 
 @contextmanager
-def all_found(model: keras.Model) -> Iterator[dict[str, Any]]:
+def custom_objects_scope(model: keras.Model) -> Iterator[dict[str, Any]]:
     """Let Keras find the model's own functions and classes.
 
     For example, Keras saves only the name of a user's activation function. To find the function
@@ -73,7 +73,7 @@ def all_found(model: keras.Model) -> Iterator[dict[str, Any]]:
                 code.__name__ = name
 
 
-def batch_of(model: keras.Model) -> int | None:
+def fixed_batch_size(model: keras.Model) -> int | None:
     """Returns the only batch size that the model accepts, or None for any."""
     remembers = any(getattr(layer, "stateful", False) for layer in layers_of(model))
     inputs = getattr(model, "inputs", None) or ()
@@ -113,7 +113,7 @@ def _cloned(model: keras.Model) -> keras.Model:
     """
     import keras
 
-    whole = batch_of(model)
+    whole = fixed_batch_size(model)
 
     def as_given(tensor: Any) -> Any:
         name = producer_of(tensor).name
@@ -122,15 +122,15 @@ def _cloned(model: keras.Model) -> keras.Model:
     if not isinstance(model, keras.Sequential):
         plain = keras.Model(model.input, model.output, name=model.name)
         inputs = keras.tree.map_structure(as_given, model.input)
-        return keras.models.clone_model(plain, input_tensors=inputs, clone_function=_again)
+        return keras.models.clone_model(plain, input_tensors=inputs, clone_function=_copy_layer)
     layers = [
-        as_given(layer.output) if isinstance(layer, keras.layers.InputLayer) else _again(layer)
+        as_given(layer.output) if isinstance(layer, keras.layers.InputLayer) else _copy_layer(layer)
         for layer in direct_layers_of(model)
     ]
     return keras.Sequential(layers, name=model.name)
 
 
-def _again(layer: keras.Layer) -> keras.Layer:
+def _copy_layer(layer: keras.Layer) -> keras.Layer:
     """Returns a copy of a layer.
 
     Many layers in Keras's guides cannot be made again from their own configuration. Fluffle copies

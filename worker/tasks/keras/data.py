@@ -12,15 +12,15 @@ from fluffle.schemas import UserError
 from fluffle.worker.data.batched_sources import (
     NoBatches,
     are_batches,
+    batches_to_arrays,
     have_only_inputs,
-    out_of_batches,
 )
 from fluffle.worker.data.client_data import ClientData
 from fluffle.worker.data.concatenation import joined_examples
-from fluffle.worker.data.nested_arrays import Examples, count_of, no_targets, targets_or_none
+from fluffle.worker.data.nested_arrays import Examples, count_examples, no_targets, targets_or_none
 
 
-class Part(NamedTuple):
+class KerasExamples(NamedTuple):
     """The training examples or the test examples."""
 
     #: What a task's ``dataset()`` may return.
@@ -32,25 +32,25 @@ class Part(NamedTuple):
 
 
 def lacks_targets(examples: Any) -> bool:
-    """Returns whether the examples of a ``Part`` have only inputs."""
+    """Returns whether the examples of a ``KerasExamples`` have only inputs."""
     return isinstance(examples, Examples) and targets_or_none(examples.y) is None
 
 
-def part_of(data: Any, source: str) -> Part:
-    """Returns these data as a ``Part``. source: their name in errors."""
+def part_of(data: Any, source: str) -> KerasExamples:
+    """Returns these data as a ``KerasExamples``. source: their name in errors."""
     if isinstance(data, ClientData):
-        return Part(data.examples, data.owners, data.clients)
+        return KerasExamples(data.examples, data.owners, data.clients)
     if are_batches(data):
         # The run reads batches with targets, because a stored run decides about their order.
         if not have_only_inputs(data, source):
-            return Part(data)
-        return Part(out_of_batches(data, source, lambda: data, only_inputs=True))
+            return KerasExamples(data)
+        return KerasExamples(batches_to_arrays(data, source, lambda: data, only_inputs=True))
     if _is_pair(data) and data[1] is None:
-        return Part(Examples(data[0], no_targets(data[0])))
+        return KerasExamples(Examples(data[0], no_targets(data[0])))
     if hasattr(data, "x") and hasattr(data, "y"):
-        return Part(data)
+        return KerasExamples(data)
     if getattr(data, "shape", ()):
-        return Part(Examples(data, no_targets(data)))
+        return KerasExamples(Examples(data, no_targets(data)))
     if clients := by_client(data):
         return _joined(clients, source)
     if isinstance(data, list | Mapping):
@@ -59,7 +59,7 @@ def part_of(data: Any, source: str) -> Part:
             "examples. Pass a tuple (x, y), or (x, None) without targets. For clients, pass a dict "
             "with such a tuple for each, or owners=."
         )
-    return Part(data)
+    return KerasExamples(data)
 
 
 def _is_pair(data: Any) -> bool:
@@ -75,7 +75,7 @@ def by_client(data: Any) -> dict[str, Any]:
     return {}
 
 
-def _joined(clients: Mapping[str, Any], source: str) -> Part:
+def _joined(clients: Mapping[str, Any], source: str) -> KerasExamples:
     """Returns the examples of all clients as one part. A client without examples is left out."""
     if "train" in clients:
         raise UserError(
@@ -85,22 +85,22 @@ def _joined(clients: Mapping[str, Any], source: str) -> Part:
     for name, own in clients.items():
         with suppress(NoBatches):
             parts[name] = _of_client(own, f"{source}[{name!r}]")
-    parts = {name: own for name, own in parts.items() if count_of(own.y)}
+    parts = {name: own for name, own in parts.items() if count_examples(own.y)}
     if not parts:
         raise UserError(f"{source}: none of these clients has an example")
-    return Part(*joined_examples(parts, source), tuple(parts))
+    return KerasExamples(*joined_examples(parts, source), tuple(parts))
 
 
 def _of_client(data: Any, source: str) -> Examples:
     found = part_of(data, source).examples
     if are_batches(found):
-        found = out_of_batches(data, source, lambda: data)
+        found = batches_to_arrays(data, source, lambda: data)
     if not _is_pair(found):
         raise UserError(
             f"{source} is a {type(data).__name__}, but must be a pair (x, y), a tf.data.Dataset, "
             "a PyDataset or a DataLoader"
         )
-    in_x, in_y = map(count_of, found)
+    in_x, in_y = map(count_examples, found)
     if in_x != in_y:
         raise UserError(f"{source}: {in_x} examples in x, but {in_y} in y")
     return found if isinstance(found, Examples) else Examples(*found)

@@ -12,11 +12,11 @@ from numpy.typing import NDArray
 
 from fluffle.schemas import UserError
 from fluffle.worker.data.alignment import description_of
-from fluffle.worker.data.batched_sources import are_batches, out_of_batches
+from fluffle.worker.data.batched_sources import are_batches, batches_to_arrays
 from fluffle.worker.data.declared_classes import owners_among
-from fluffle.worker.data.description import Description, described
-from fluffle.worker.data.nested_arrays import mapped, no_targets, targets_or_none
-from fluffle.worker.tasks.keras.clone import twin_of
+from fluffle.worker.data.description import Description, with_description
+from fluffle.worker.data.nested_arrays import map_structure, no_targets, targets_or_none
+from fluffle.worker.tasks.keras.clone import copy_model
 from fluffle.worker.tasks.keras.data import by_client, lacks_targets, part_of
 from fluffle.worker.tasks.task import Task
 from fluffle.worker.type_aliases import Leaf
@@ -97,7 +97,7 @@ def keras_task(
     def made(self: Task) -> keras.Model:
         import keras
 
-        return twin_of(model) if isinstance(model, keras.Model) else model()
+        return copy_model(model) if isinstance(model, keras.Model) else model()
 
     own |= {
         # Error messages name the file of this module.
@@ -105,8 +105,8 @@ def keras_task(
         "model": made,
         # The run stores the text of this function as its code.
         "make_model": staticmethod(model) if inspect.isfunction(model) else None,
-        "dataset": lambda self: _prepared(self, model, train, "dataset()"),
-        "test": lambda self: _prepared(self, model, test, "test()"),
+        "dataset": lambda self: _preprocess_examples(self, model, train, "dataset()"),
+        "test": lambda self: _preprocess_examples(self, model, test, "test()"),
         "metrics": metrics,
         "_fluffle_groups": groups,
         "_fluffle_lacks_targets": lacks_targets(train),
@@ -157,7 +157,7 @@ def _as_floatx(array: Leaf) -> Leaf:
     return array.astype(keras.config.floatx(), copy=False) if is_float else array
 
 
-def _prepared(task: Task, model: Any, pair: Pair, part: str) -> Pair:
+def _preprocess_examples(task: Task, model: Any, pair: Pair, part: str) -> Pair:
     """Returns the examples after the preprocessing that a KerasHub model does in ``fit``.
 
     Inputs without targets get Keras's dtype, as in ``fit``, because a loss uses them directly.
@@ -166,12 +166,12 @@ def _prepared(task: Task, model: Any, pair: Pair, part: str) -> Pair:
     import keras
 
     if lacks_targets(pair):
-        pair = described(mapped(_as_floatx, pair.x), pair.y, description_of(pair))
+        pair = with_description(map_structure(_as_floatx, pair.x), pair.y, description_of(pair))
     if getattr(model, "preprocessor", None) is None or not hasattr(model, "preprocess_samples"):
         return pair
     if are_batches(pair):
         batches = pair
-        pair = out_of_batches(batches, part, None if task.sorts_batches else lambda: batches)
+        pair = batches_to_arrays(batches, part, None if task.sorts_batches else lambda: batches)
     x, y, *others = pair
     prepared = model.preprocess_samples(x, targets_or_none(y), *others)
     x, y, weights = keras.utils.unpack_x_y_sample_weight(prepared)
@@ -183,4 +183,4 @@ def _prepared(task: Task, model: Any, pair: Pair, part: str) -> Pair:
         )
     x, y = keras.tree.map_structure(np.asarray, (x, no_targets(x) if y is None else y))
     batchings = () if others else description_of(pair).batchings
-    return described(x, y, Description(batchings=batchings))
+    return with_description(x, y, Description(batchings=batchings))

@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from fluffle.base.errors import nearest, printable
+from fluffle.base.errors import closest_name, printable
 from fluffle.schemas import UserError
 from fluffle.schemas.metrics.criterion import NAMED
 from fluffle.worker.keras_internals import compiled_with
@@ -50,26 +50,31 @@ def compile_model(
     loss = loss_of(task, model)
     metrics = metrics_of(task, model)
     if over_all := [*metrics_over_all(task, model).values()]:
-        kept = also_compiled(task, model)
+        kept = keras_reported_metrics(task, model)
         metrics = [one for one in metrics if one not in over_all or one in kept]
     if is_binary(loss):
-        metrics = _each(partial(_for_binary_loss, task, model, loss), metrics)
+        metrics = _map_nested(partial(_for_binary_loss, task, model, loss), metrics)
     # If the model is already compiled, call Keras's own compile(). The model may have its own
     # compile(), which takes other arguments. All other changes that the model's own compile() has
     # made to the model remain.
     compile_it = partial(keras.Model.compile, model) if model.compiled else model.compile
     compile_it(
         optimizer=optimizer,
-        loss=_each(lambda loss: _known(loss, "loss", keras.losses.get, keras.losses), loss),
-        loss_weights=_said(task, model, "loss_weights"),
+        loss=_map_nested(
+            lambda loss: _check_known(loss, "loss", keras.losses.get, keras.losses), loss
+        ),
+        loss_weights=_compile_argument(task, model, "loss_weights"),
         # With an empty list of metrics, Keras would need a target for each output.
-        **{"weighted_metrics" if weighted else "metrics": _each(_Metrics().made, metrics) or None},
+        **{
+            "weighted_metrics" if weighted else "metrics": _map_nested(_Metrics().made, metrics)
+            or None
+        },
     )
 
 
 def metrics_of(task: Task, model: keras.Model) -> Any:
     """Returns the task's metrics, as a list or a tuple, or as a dict by output."""
-    metrics = _said(task, model, "metrics")
+    metrics = _compile_argument(task, model, "metrics")
     if metrics is None:
         loss = loss_of(task, model)
         has_classes = "crossentropy" in _kind(loss) and not _lacks_targets(task)
@@ -80,7 +85,7 @@ def metrics_of(task: Task, model: keras.Model) -> Any:
 
 def metrics_over_all(task: Task, model: keras.Model) -> dict[str, Any]:
     """Returns the metrics that Fluffle computes over all examples, by name."""
-    metrics = _said(task, model, "metrics")
+    metrics = _compile_argument(task, model, "metrics")
     if not isinstance(metrics, list | tuple):
         metrics = (metrics,)
     # For several outputs, Keras takes a name as the metric of one output.
@@ -89,7 +94,7 @@ def metrics_over_all(task: Task, model: keras.Model) -> dict[str, Any]:
     return by_name(found)
 
 
-def also_compiled(task: Task, model: keras.Model) -> tuple[str, ...]:
+def keras_reported_metrics(task: Task, model: keras.Model) -> tuple[str, ...]:
     """Returns the named metrics for which trainings report Keras's own metric. Those take neither
     logits nor the numbers of classes.
     """
@@ -128,10 +133,10 @@ def _for_binary_loss(
 
 def loss_of(task: Task, model: keras.Model) -> LossOrMetric:
     """Returns the task's loss, or else the loss with which ``model()`` compiled the model."""
-    return _said(task, model, "loss")
+    return _compile_argument(task, model, "loss")
 
 
-def _said(task: Task, model: keras.Model, name: str) -> Any:
+def _compile_argument(task: Task, model: keras.Model, name: str) -> Any:
     """Returns the task's value for an argument of ``compile``, or else that of ``model()``."""
     own = getattr(task, name)
     if inspect.ismethod(own) and own.__self__ is task and not _is_method(own.__func__):
@@ -163,14 +168,14 @@ def named_accuracy(metrics: dict[str, float]) -> dict[str, float]:
     return {"accuracy" if name in found else name: value for name, value in metrics.items()}
 
 
-def _each(function: Callable[[Any], Any], named: Any) -> Any:
+def _map_nested(function: Callable[[Any], Any], named: Any) -> Any:
     """Calls ``function`` for each loss or metric in a structure. Returns the results in the same
     structure, with lists instead of tuples.
     """
     if isinstance(named, Mapping):
-        return {key: _each(function, one) for key, one in named.items()}
+        return {key: _map_nested(function, one) for key, one in named.items()}
     if isinstance(named, list | tuple):
-        return [_each(function, one) for one in named]
+        return [_map_nested(function, one) for one in named]
     return function(named)
 
 
@@ -199,7 +204,7 @@ class _Metrics:
             )
         if metric is None or metric in _SHORT:
             return metric
-        return _known(metric, "metric", keras.metrics.get, keras.metrics)
+        return _check_known(metric, "metric", keras.metrics.get, keras.metrics)
 
     def _named(self, metric: LossOrMetric) -> LossOrMetric:
         name = re.sub(r"_\d+$", "", metric.name)
@@ -230,14 +235,14 @@ def _copy_of(metric: LossOrMetric) -> LossOrMetric:
         ) from error
 
 
-def _known(what: Any, kind: str, get: Any, module: Any) -> Any:
+def _check_known(what: Any, kind: str, get: Any, module: Any) -> Any:
     """Returns ``what`` unchanged. Raises: UserError if it is a name that Keras does not know."""
     if not isinstance(what, str):
         return what
     try:
         get(what)
     except ValueError:
-        near = nearest(what, [*vars(module), *_SHORT, *(NAMED if kind == "metric" else ())])
+        near = closest_name(what, [*vars(module), *_SHORT, *(NAMED if kind == "metric" else ())])
         meant = f"did you mean {near!r}?" if near else "https://keras.io/api lists all"
         raise UserError(f"Keras has no {kind} {what!r}: {meant}") from None
     return what

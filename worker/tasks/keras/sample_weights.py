@@ -8,7 +8,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fluffle.schemas import UserError
-from fluffle.worker.data.nested_arrays import Examples, are_measured, count_of, labels_of
+from fluffle.worker.data.nested_arrays import Examples, are_continuous, count_examples, labels_of
 from fluffle.worker.tasks.task import Task
 from fluffle.worker.type_aliases import Nested, Tensor
 
@@ -19,7 +19,7 @@ def weights_of(task: Task, examples: Examples) -> NDArray[np.float32] | None:
     of_class = task.class_weight
     if own is None and of_class is None:
         return None
-    total = count_of(examples.y)
+    total = count_examples(examples.y)
     weights = np.ones(total) if own is None else np.asarray(own, np.float64)
     if weights.shape != (total,):
         raise UserError(
@@ -35,7 +35,7 @@ def weights_of(task: Task, examples: Examples) -> NDArray[np.float32] | None:
     return weights.astype(np.float32)
 
 
-def along(weights: Tensor, predicted: Nested) -> Tensor:
+def broadcast_weights(weights: Tensor, predicted: Nested) -> Tensor:
     """Returns the examples' weights in the shape that Keras needs for these predictions.
     ``weights`` has the shape (n,).
 
@@ -52,7 +52,7 @@ def along(weights: Tensor, predicted: Nested) -> Tensor:
 
 def _by_class(of_class: Any, y: Nested) -> NDArray[np.float64]:
     labels = labels_of(y)
-    if labels is None or are_measured(labels):
+    if labels is None or are_continuous(labels):
         raise UserError("class_weight needs one label for each example")
     for label in of_class:
         if isinstance(label, str) and not label.isdecimal():

@@ -19,15 +19,15 @@ from fluffle.worker.data.alignment import description_of
 from fluffle.worker.data.client_data import ClientData, Rows
 from fluffle.worker.data.concatenation import joined_examples
 from fluffle.worker.data.declared_classes import owners_among
-from fluffle.worker.data.description import Described, described
-from fluffle.worker.data.nested_arrays import Examples, count_of, leaves, mapped
+from fluffle.worker.data.description import Described, with_description
+from fluffle.worker.data.nested_arrays import Examples, count_examples, leaves, map_structure
 from fluffle.worker.tasks.torch.labels import Place, is_of_hugging_face, labels_of_items
-from fluffle.worker.tasks.torch.loaders import Loader, unpacked
+from fluffle.worker.tasks.torch.loaders import Loader, unwrap_loaders
 from fluffle.worker.type_aliases import Leaf
 
 
 @dataclass(frozen=True)
-class Part:
+class TorchExamples:
     """The training examples, the test examples or the validation examples of a task."""
 
     examples: Examples
@@ -44,26 +44,26 @@ class Part:
     loader: Loader | None = None
 
 
-def part_of(data: Any, source: str, label: Place | None = None) -> Part:
-    """Returns these data as a ``Part``.
+def part_of(data: Any, source: str, label: Place | None = None) -> TorchExamples:
+    """Returns these data as a ``TorchExamples``.
 
     source: their name in errors. label: where the user says that an item has its label.
     """
-    data, loader = unpacked(data, source)
+    data, loader = unwrap_loaders(data, source)
     return replace(_part_of(data, source, label), given=data, loader=loader)
 
 
-def _part_of(data: Any, source: str, label: Place | None) -> Part:
+def _part_of(data: Any, source: str, label: Place | None) -> TorchExamples:
     from torch.utils.data import IterableDataset, TensorDataset
 
     if isinstance(data, ClientData):
-        return Part(data.examples, owners=data.owners, clients=data.clients)
+        return TorchExamples(data.examples, owners=data.owners, clients=data.clients)
     rows = getattr(data, "__dict__", {}).get("data")
     if isinstance(rows, Rows) and _is_dataset(data) and len(data) == len(rows) and rows.is_intact:
         return replace(_part_of(rows.source, source, label), items=data)
     if isinstance(data, Described):
-        arrays = mapped(_array, data.x), mapped(_array, data.y)
-        return Part(described(*arrays, description_of(data)))
+        arrays = map_structure(_array, data.x), map_structure(_array, data.y)
+        return TorchExamples(with_description(*arrays, description_of(data)))
     if by_client := _by_client(data):
         if "train" in by_client:
             raise UserError(
@@ -74,9 +74,11 @@ def _part_of(data: Any, source: str, label: Place | None) -> Part:
         }
         return _joined(parts, source)
     if type(data) is TensorDataset and len(data.tensors) == 2 and label not in (0, -2):
-        return Part(Examples(*map(_array, data.tensors)), is_of_tensors=True)
+        return TorchExamples(Examples(*map(_array, data.tensors)), is_of_tensors=True)
     if _is_pair(data):
-        return Part(Examples(mapped(_array, data[0]), mapped(_array, data[1])))
+        return TorchExamples(
+            Examples(map_structure(_array, data[0]), map_structure(_array, data[1]))
+        )
     if isinstance(data, IterableDataset) or not (_is_dataset(data) or isinstance(data, list)):
         kind = "nothing" if data is None else f"a {type(data).__name__}"
         raise UserError(
@@ -84,7 +86,7 @@ def _part_of(data: Any, source: str, label: Place | None) -> Part:
             "__getitem__, a list of items, or a dict with one of these for each client"
         )
     labels = labels_of_items(with_tensors(data), label)
-    return Part(Examples(np.arange(len(data)), labels), items=data)
+    return TorchExamples(Examples(np.arange(len(data)), labels), items=data)
 
 
 def with_tensors(items: Any) -> Any:
@@ -110,7 +112,7 @@ def clients_of(data: Any) -> tuple[str, ...]:
     return tuple(name for name, own in _by_client(data).items() if not _is_empty(own))
 
 
-def owners_as_in(train: Part, test: Part) -> NDArray[Any] | None:
+def owners_as_in(train: TorchExamples, test: TorchExamples) -> NDArray[Any] | None:
     """Returns the owner of each test example. Owners have the same numbers as in ``train``."""
     if train.owners is None or test.owners is None:
         return None
@@ -164,7 +166,7 @@ def _is_pair(data: Any) -> bool:
 
 def _is_empty(data: Any) -> bool:
     if _is_pair(data):
-        return count_of(data[1]) == 0
+        return count_examples(data[1]) == 0
     return (_is_dataset(data) or isinstance(data, list)) and len(data) == 0
 
 
@@ -176,18 +178,18 @@ def _array(values: Leaf) -> Leaf:
     return (values.float() if is_bfloat16 else values).numpy(force=True)
 
 
-def _joined(parts: Mapping[str, Part], source: str) -> Part:
+def _joined(parts: Mapping[str, TorchExamples], source: str) -> TorchExamples:
     """Returns the examples of all clients as one part. A client without examples is left out."""
     from torch.utils.data import ConcatDataset
 
-    parts = {name: part for name, part in parts.items() if count_of(part.examples.y)}
+    parts = {name: part for name, part in parts.items() if count_examples(part.examples.y)}
     if not parts:
         raise UserError(f"{source}: none of these clients has an example")
     datasets = [part.items for part in parts.values() if part.items is not None]
     if 0 < len(datasets) < len(parts):
         raise UserError(f"{source}: give each client a Dataset, or each client a pair (x, y)")
     examples, owners = joined_examples({name: one.examples for name, one in parts.items()}, source)
-    joined = Part(examples, owners=owners, clients=tuple(parts))
+    joined = TorchExamples(examples, owners=owners, clients=tuple(parts))
     if not datasets:
         return replace(joined, is_of_tensors=all(one.is_of_tensors for one in parts.values()))
     positions = Examples(np.arange(len(owners)), joined.examples.y)

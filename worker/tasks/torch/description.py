@@ -16,7 +16,7 @@ def is_module(given: object) -> bool:
     return hasattr(given, "state_dict") and not inspect.isclass(given)
 
 
-def described(model: Any, loss: Any, precision: str | None, loading: dict[str, Any]) -> str:
+def describe_model(model: Any, loss: Any, precision: str | None, loading: dict[str, Any]) -> str:
     """Describes what the text of the task's functions does not show, so that a run that continues
     notices another layer or loss.
     """

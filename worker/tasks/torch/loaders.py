@@ -25,7 +25,7 @@ class Loader(NamedTuple):
     in_order: bool
 
 
-def unpacked(data: Any, source: str) -> tuple[Any, Loader | None]:
+def unwrap_loaders(data: Any, source: str) -> tuple[Any, Loader | None]:
     """Returns the data with data sets in the place of loaders, and what the loaders say.
     source: the data's name in errors.
     """
@@ -34,21 +34,21 @@ def unpacked(data: Any, source: str) -> tuple[Any, Loader | None]:
     from torch.utils.data import DataLoader
 
     if isinstance(data, DataLoader):
-        return _of_loader(data, source)
+        return _unwrap_loader(data, source)
     parts = [*data.values()] if isinstance(data, Mapping) else data
     if not (isinstance(parts, list | tuple) and any(isinstance(one, DataLoader) for one in parts)):
         return data, None
-    datasets, loaders = zip(*(unpacked(one, source) for one in parts), strict=True)
+    datasets, loaders = zip(*(unwrap_loaders(one, source) for one in parts), strict=True)
     names = [*data] if isinstance(data, Mapping) else range(len(data))
     for name, loader in zip(names, loaders, strict=True):
-        if lacking := _lacking(loader, loaders[0]):
+        if lacking := _loader_mismatch(loader, loaders[0]):
             raise UserError(
                 f"{source}[{name!r}]: all clients need {lacking}. Or pass their data sets."
             )
     return dict(zip(names, datasets, strict=True)), loaders[0]
 
 
-def _lacking(loader: Loader | None, first: Loader) -> str | None:
+def _loader_mismatch(loader: Loader | None, first: Loader) -> str | None:
     """Returns what a client's loader needs, so that the first client's loader can stand for it."""
     if loader is None:
         return "a DataLoader, if one of them has one"
@@ -71,7 +71,7 @@ def _is_same(first: Any, second: Any) -> bool:
     return False
 
 
-def _of_loader(loader: Any, source: str) -> tuple[Any, Loader]:
+def _unwrap_loader(loader: Any, source: str) -> tuple[Any, Loader]:
     from torch.utils import data
 
     dataset, sampler = loader.dataset, loader.sampler

@@ -19,9 +19,9 @@ from typing import TYPE_CHECKING, Any, ClassVar, Literal, Self, get_args
 import numpy as np
 from numpy.typing import NDArray
 
-from fluffle.base.command_lines import to_install
+from fluffle.base.command_lines import install_command
 from fluffle.base.errors import describe
-from fluffle.base.global_random import seeded
+from fluffle.base.global_random import temporary_seed
 from fluffle.plugins.code_files import GIVEN
 from fluffle.schemas import UserError
 from fluffle.schemas.tables.columns import has_files
@@ -30,10 +30,10 @@ from fluffle.worker.data.alignment import description_of
 from fluffle.worker.data.description import Description
 from fluffle.worker.data.reader_log import JOURNAL
 from fluffle.worker.tasks.task import Task, examples_of
-from fluffle.worker.tasks.torch.data import Part, clients_of, owners_as_in, part_of
-from fluffle.worker.tasks.torch.description import described, is_module
+from fluffle.worker.tasks.torch.data import TorchExamples, clients_of, owners_as_in, part_of
+from fluffle.worker.tasks.torch.description import describe_model, is_module
 from fluffle.worker.tasks.torch.labels import Place
-from fluffle.worker.tasks.torch.loaders import check_agrees, unpacked
+from fluffle.worker.tasks.torch.loaders import check_agrees, unwrap_loaders
 from fluffle.worker.torch_internals import has_hooks
 from fluffle.worker.type_aliases import Nested, Tensor
 
@@ -136,7 +136,7 @@ class TorchTask(Task):
         check_torch()
         import torch  # noqa: F401  # so that its generator gets the seed
 
-        with seeded(seed):
+        with temporary_seed(seed):
             return super().of(table, partition, seed)
 
     @abstractmethod
@@ -189,11 +189,11 @@ class TorchTask(Task):
 
     def owners(self) -> NDArray[Any] | None:
         """Returns the owner of each training example, if ``dataset()`` names its clients."""
-        return part_read(self, "dataset").owners
+        return loaded_part(self, "dataset").owners
 
     def test_owners(self) -> NDArray[Any] | None:
         """Returns the owner of each test example, if ``test()`` names its clients."""
-        return owners_as_in(part_read(self, "dataset"), part_read(self, "test"))
+        return owners_as_in(loaded_part(self, "dataset"), loaded_part(self, "test"))
 
     def _fluffle_pins_frozen(self) -> bool:
         """Returns whether ``model`` itself compares all frozen weights with a hash in the code."""
@@ -204,7 +204,7 @@ class TorchTask(Task):
         return self._fluffle_loading
 
     def _returned(self, part: str) -> Any:
-        with seeded(self.seed):
+        with temporary_seed(self.seed):
             if part not in self._parts:
                 label = loading_of(self).label
                 self._parts[part] = part_of(getattr(self, part)(), f"{part}()", label)
@@ -218,11 +218,11 @@ class TorchTask(Task):
         return self._parts[part].examples
 
     @cached_property
-    def _parts(self) -> dict[str, Part]:
+    def _parts(self) -> dict[str, TorchExamples]:
         return {}
 
 
-def _check_has_rows(part: Part, method: str) -> None:
+def _check_has_rows(part: TorchExamples, method: str) -> None:
     if part.items is None or description_of(part.examples).files is None:
         raise UserError(
             f"the study has files, so {method}() must return a data set with one item for each of "
@@ -235,7 +235,9 @@ def _check_has_rows(part: Part, method: str) -> None:
 def check_torch() -> None:
     """Raises: UserError if PyTorch is not installed."""
     if importlib.util.find_spec("torch") is None:
-        raise UserError(f"a TorchTask needs PyTorch, which is not installed: {to_install('torch')}")
+        raise UserError(
+            f"a TorchTask needs PyTorch, which is not installed: {install_command('torch')}"
+        )
 
 
 def has_step(task: TorchTask) -> bool:
@@ -260,10 +262,10 @@ def collate_of(task: TorchTask, part: str, training: bool) -> Collate | None:
 
     for_tests = None if training else loading_of(task).test_collate
     stated = for_tests or (task.collate if has_collate(task) else None)
-    loader = part_read(task, part).loader
+    loader = loaded_part(task, part).loader
     if part == "dataset" and not training:  # held-out examples are treated like test examples
         with suppress(Exception):  # a site may have no test examples
-            loader = part_read(task, "test").loader or loader
+            loader = loaded_part(task, "test").loader or loader
     elif loader and (training or for_tests):
         check_agrees(part, "test_collate" if for_tests else "collate", stated, loader.collate_fn)
     chosen = for_tests or (loader.collate_fn if loader else stated)
@@ -280,7 +282,7 @@ def has_module(task: TorchTask) -> bool:
     return task._fluffle_has_module
 
 
-def part_read(task: TorchTask, part: str) -> Part:
+def loaded_part(task: TorchTask, part: str) -> TorchExamples:
     """Returns what the method with this name has returned. The method is called only once."""
     if part not in task._parts:
         examples_of(task, part)
@@ -385,8 +387,8 @@ def torch_task(
     def made(self: TorchTask) -> nn.Module:
         return _copy_of(model) if is_module(model) else model()
 
-    datasets, loader = unpacked(train, "dataset()")
-    _, test_loader = unpacked(test, "test()")
+    datasets, loader = unwrap_loaders(train, "dataset()")
+    _, test_loader = unwrap_loaders(test, "test()")
     loading = {
         "label": label,
         "sampler": sampler,
@@ -419,7 +421,7 @@ def torch_task(
         "_fluffle_groups": groups,
         "mixed_precision": mixed_precision,
         "_fluffle_has_module": is_module(model),
-        GIVEN: described(
+        GIVEN: describe_model(
             model, loss, mixed_precision, loading | (loader._asdict() if loader else {})
         ),
     }

@@ -43,7 +43,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Literal, NamedTuple
 
 from fluffle.schemas import Plan, Tensors, UserError
 from fluffle.schemas.submodel import Submodel
-from fluffle.schemas.tensors import NAME, Array, copied
+from fluffle.schemas.tensors import NAME, Array, copy_tensors
 from fluffle.worker.type_aliases import Gradient, Nested, Tensor, Variable
 
 if TYPE_CHECKING:
@@ -194,8 +194,8 @@ class After:
 
     def __post_init__(self) -> None:
         # The algorithm may use the same arrays for the next client.
-        object.__setattr__(self, "send", copied(self.send))
-        object.__setattr__(self, "keep", copied(self.keep))
+        object.__setattr__(self, "send", copy_tensors(self.send))
+        object.__setattr__(self, "keep", copy_tensors(self.keep))
 
 
 class Algorithm:

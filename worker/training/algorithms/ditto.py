@@ -18,7 +18,7 @@ from fluffle.schemas import Tensors, group
 from fluffle.schemas.tables.training import ENGINE_NAMES
 from fluffle.schemas.tensors import model_groups
 from fluffle.worker.training.algorithms.base import After, Algorithm, Context, Given, Turn
-from fluffle.worker.training.algorithms.fedprox import pulled
+from fluffle.worker.training.algorithms.fedprox import add_proximal_term
 from fluffle.worker.type_aliases import Gradient
 
 #: The prefix of the personal model in a client's state.
@@ -43,7 +43,7 @@ class Ditto(Algorithm):
     def gradients(self, gradients: Sequence[Gradient], context: Context) -> Sequence[Gradient]:
         """Pull the personal model towards the global model: grad + lambda (v - w)."""
         (pull,) = context["pull"]
-        return pulled(gradients, context.weights, context["anchor"], pull)
+        return add_proximal_term(gradients, context.weights, context["anchor"], pull)
 
     def after(self, turn: Turn, local: Tensors) -> After:
         """Train the client's personal model v_k, and keep it."""

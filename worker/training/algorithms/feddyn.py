@@ -19,7 +19,7 @@ from fluffle.schemas import Tensors, group
 from fluffle.schemas.tables.training import ENGINE_NAMES
 from fluffle.schemas.tensors import Array, named
 from fluffle.worker.training.algorithms.base import After, Algorithm, Context, Given, Turn
-from fluffle.worker.training.algorithms.fedprox import pulled
+from fluffle.worker.training.algorithms.fedprox import add_proximal_term
 from fluffle.worker.type_aliases import Gradient
 
 
@@ -33,12 +33,12 @@ class FedDyn(Algorithm):
     def before(self, turn: Turn) -> Given:
         """Returns g_k, which the client has kept, and alpha, which came with the model."""
         alpha = np.asarray(turn.base["feddyn/alpha"], np.float32)
-        return {"gradient": _kept(turn), "alpha": [alpha]}
+        return {"gradient": _stored_correction(turn), "alpha": [alpha]}
 
     def gradients(self, gradients: Sequence[Gradient], context: Context) -> Sequence[Gradient]:
         """Add the gradient of the additional term: grad L_k - g_k + alpha (theta - theta_base)."""
         (alpha,) = context["alpha"]
-        near = pulled(gradients, context.weights, context.base, alpha)
+        near = add_proximal_term(gradients, context.weights, context.base, alpha)
         pairs = zip(near, context["gradient"], strict=True)
         return [None if g is None else g - kept for g, kept in pairs]
 
@@ -48,12 +48,12 @@ class FedDyn(Algorithm):
         base = group("trainable", turn.base)
         moved = group("trainable", local)
         following: list[Array] = []
-        for g, start, end in zip(_kept(turn), base, moved, strict=True):
+        for g, start, end in zip(_stored_correction(turn), base, moved, strict=True):
             path = np.asarray(end, np.float64) - np.asarray(start, np.float64)
             following.append((np.asarray(g, np.float64) - alpha * path).astype(g.dtype))
         return After(keep=named("feddyn", following))
 
 
-def _kept(turn: Turn) -> list[Array]:
+def _stored_correction(turn: Turn) -> list[Array]:
     zeros: list[Array] = [np.zeros_like(a) for a in group("trainable", turn.base)]
     return group("feddyn", turn.state or {}) or zeros

@@ -25,10 +25,10 @@ class FedProx(Algorithm):
 
     def gradients(self, gradients: Sequence[Gradient], context: Context) -> Sequence[Gradient]:
         """Pull the local model towards the global model: g + mu (w - w_base)."""
-        return pulled(gradients, context.weights, context.base, self._mu)
+        return add_proximal_term(gradients, context.weights, context.base, self._mu)
 
 
-def pulled(
+def add_proximal_term(
     gradients: Sequence[Gradient],
     weights: Sequence[Variable],
     towards: Sequence[Tensor],

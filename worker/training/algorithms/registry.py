@@ -10,7 +10,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from fluffle.plugins.registry import ALGORITHM, blamed, source_of
+from fluffle.plugins.registry import ALGORITHM, explain_plugin_errors, source_of
 from fluffle.schemas import Plan, Tensors, UserError
 from fluffle.schemas.submodel import OWN
 from fluffle.schemas.tables.algorithms import ALGORITHMS, Asks
@@ -89,7 +89,9 @@ def own_model(plan: Plan, state: Tensors, sent: Tensors) -> Tensors:
 def algorithms_code(algorithm: Algorithm) -> AbstractContextManager[None]:
     """Inside this context, an error becomes a UserError that names its place in the algorithm."""
     is_built_in = type(algorithm).__module__.startswith(f"{__package__}.")
-    return nullcontext() if is_built_in else blamed("the algorithm failed", algorithm)
+    return (
+        nullcontext() if is_built_in else explain_plugin_errors("the algorithm failed", algorithm)
+    )
 
 
 def algorithms_loss(
@@ -116,5 +118,5 @@ def _custom(name: str, parameters: dict[str, Any], code: Path | None) -> Algorit
     if not (isinstance(found, type) and issubclass(found, Algorithm)):
         raise UserError(f"{' in '.join(source_of(name))} is not a fluffle.Algorithm")
     problem = "cannot make the algorithm with [training.algorithm_parameters]"
-    with blamed(problem, found):
+    with explain_plugin_errors(problem, found):
         return found(**parameters)

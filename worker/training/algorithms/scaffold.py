@@ -64,7 +64,7 @@ class Scaffold(Algorithm):
             x = group("trainable", turn.base)
             y = group("trainable", local)
             length = turn.steps * turn.plan.training.learning_rate
-            following = along_the_path(own, c, x, y, length)
+            following = next_control_variate(own, c, x, y, length)
         changes = [np.subtract(a, b) for a, b in zip(following, own, strict=True)]
         return After(send=named("control", changes), keep=named("control", following))
 
@@ -80,7 +80,7 @@ def _variates(turn: Turn) -> tuple[list[Array], list[Array]]:
     return c, own
 
 
-def along_the_path(
+def next_control_variate(
     own: Sequence[Array], c: Sequence[Array], x: Sequence[Array], y: Sequence[Array], length: float
 ) -> list[Array]:
     """Returns the new control variate by option II of the paper: c_i - c + (x - y) / length,

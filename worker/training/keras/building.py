@@ -13,7 +13,7 @@ import numpy as np
 
 from fluffle.base.errors import printable
 from fluffle.schemas import UserError
-from fluffle.worker.data.nested_arrays import mapped
+from fluffle.worker.data.nested_arrays import map_structure
 from fluffle.worker.tasks.keras.losses import named_accuracy
 from fluffle.worker.tasks.task import Task, examples_of
 from fluffle.worker.type_aliases import Leaf
@@ -65,8 +65,10 @@ def _build(task: Task, model: keras.Model) -> None:
     error: Exception | None = None
     for part in ("dataset", "test"):  # an evaluator may only have test examples
         try:
-            first = mapped(lambda array: keras.ops.array(array[:2]), examples_of(task, part).x)
-            model(mapped(symbol, task.preprocess(first)))
+            first = map_structure(
+                lambda array: keras.ops.array(array[:2]), examples_of(task, part).x
+            )
+            model(map_structure(symbol, task.preprocess(first)))
             break
         except Exception as failed:
             error = error or failed

@@ -14,25 +14,30 @@ import keras
 import numpy as np
 
 from fluffle.schemas import UserError
-from fluffle.worker.checks.batch_means import doubt_means, examples_to_try
+from fluffle.worker.checks.batch_means import examples_to_try, warn_about_batch_means
 from fluffle.worker.checks.labels import last_layer
 from fluffle.worker.checks.logger import log
-from fluffle.worker.data.nested_arrays import count_of, is_structured, mapped
+from fluffle.worker.data.nested_arrays import count_examples, is_structured, map_structure
 from fluffle.worker.keras_internals import mask_of
-from fluffle.worker.metrics.accumulator import NUMPY, Tally
-from fluffle.worker.metrics.predictions import Array, Predictions, of_classes, of_labels
-from fluffle.worker.tasks.keras.clone import batch_of
+from fluffle.worker.metrics.accumulator import NUMPY, MetricAccumulator
+from fluffle.worker.metrics.predictions import (
+    Array,
+    Predictions,
+    class_predictions,
+    label_predictions,
+)
+from fluffle.worker.tasks.keras.clone import fixed_batch_size
 from fluffle.worker.tasks.keras.losses import (
-    also_compiled,
     is_binary,
     is_crossentropy,
+    keras_reported_metrics,
     loss_of,
     metrics_of,
 )
 from fluffle.worker.tasks.per_client_metrics import Indices
 from fluffle.worker.tasks.task import Task, examples_of, positive_of
 from fluffle.worker.training.model_trainer import batches_of
-from fluffle.worker.training.progress import Steps, counting
+from fluffle.worker.training.progress import Steps, count_steps
 from fluffle.worker.type_aliases import LossOrMetric, Nested, Tensor
 
 
@@ -64,18 +69,18 @@ def measure_over_all(
     """
     loss = loss_of(task, model)
     # If targets are no classes, such as soft labels, Keras's own metric of this name stays.
-    compiled = [name for name in also_compiled(task, model) if metrics.get(name) == name]
+    compiled = [name for name in keras_reported_metrics(task, model) if metrics.get(name) == name]
     positive = positive_of(task)
-    spare = {name: Tally({name: name}, NUMPY, positive) for name in compiled}
-    needed = Tally(
+    spare = {name: MetricAccumulator({name: name}, NUMPY, positive) for name in compiled}
+    needed = MetricAccumulator(
         {name: one for name, one in metrics.items() if name not in spare}, NUMPY, positive
     )
-    examples = [mapped(np.asarray, half) for half in examples_of(task, part)]
-    with counting(Steps()) as steps:
+    examples = [map_structure(np.asarray, half) for half in examples_of(task, part)]
+    with count_steps(Steps()) as steps:
         for indices in steps.of(batches):
-            x, y = (mapped(itemgetter(indices), half) for half in examples)
+            x, y = (map_structure(itemgetter(indices), half) for half in examples)
             outputs, mask = predict(x)
-            outputs = mapped(_array, outputs)
+            outputs = map_structure(_array, outputs)
             batch = outputs, y, len(indices), partial(_predictions, model, loss, outputs, y, mask)
             needed.add(*batch)
             for name in [*spare]:
@@ -95,21 +100,23 @@ def try_metrics(task: Task, model: keras.Model, over_all: Mapping[str, Any]) -> 
     if not (functions or over_all):
         return {}
     indices = examples_to_try(task)
-    if whole := batch_of(model):
+    if whole := fixed_batch_size(model):
         indices = np.resize(indices, whole)
 
     def predict(x: Nested) -> Predicted:
-        return outputs_of(task, model, mapped(keras.ops.convert_to_tensor, x))
+        return outputs_of(task, model, map_structure(keras.ops.convert_to_tensor, x))
 
     examples = examples_of(task, "test")
-    x, y = (mapped(lambda array: np.asarray(array)[indices], half) for half in examples)
+    x, y = (map_structure(lambda array: np.asarray(array)[indices], half) for half in examples)
     if functions and not is_structured(y) and not is_structured(outputs := predict(x).outputs):
         of_batch = {name: partial(_as_in_keras, one) for name, one in functions.items()}
-        doubt_means(of_batch, _array(outputs), y)
+        warn_about_batch_means(of_batch, _array(outputs), y)
     measure = partial(measure_over_all, over_all, task, model, "test", predict=predict)
     with suppress(UserError):  # a metric may need classes that these examples lack
         return measure([indices])
-    return measure(batches_of(np.arange(count_of(examples.y), dtype=np.int32), whole) or [indices])
+    return measure(
+        batches_of(np.arange(count_examples(examples.y), dtype=np.int32), whole) or [indices]
+    )
 
 
 def _own_functions(metrics: Any) -> Mapping[str, LossOrMetric]:
@@ -145,8 +152,8 @@ def _predictions(
     settings = loss.get_config() if isinstance(loss, keras.losses.Loss) else {}
     are_logits = _are_logits(model, loss)
     if is_binary(loss) or outputs.ndim < 2 or outputs.shape[-1] == 1:
-        return of_labels(outputs, y, are_logits)
+        return label_predictions(outputs, y, are_logits)
     if y.shape == outputs.shape and not np.allclose(y.sum(axis=-1), 1, atol=0.01):
-        return of_labels(outputs, y, are_logits)
+        return label_predictions(outputs, y, are_logits)
     axis = settings.get("axis", -1)
-    return of_classes(outputs, y, are_logits, axis, settings.get("ignore_class"))
+    return class_predictions(outputs, y, are_logits, axis, settings.get("ignore_class"))

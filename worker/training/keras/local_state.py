@@ -14,7 +14,7 @@ import keras
 
 from fluffle.schemas import UserError
 from fluffle.worker.keras_internals import layers_of, statistics_shape_of
-from fluffle.worker.tasks.keras.clone import batch_of
+from fluffle.worker.tasks.keras.clone import fixed_batch_size
 from fluffle.worker.type_aliases import Variable
 
 
@@ -37,7 +37,7 @@ def use_statistics(model: keras.Model) -> None:
             layer.finalize_state()
 
 
-def forget(model: keras.Model) -> None:
+def reset_recurrent_states(model: keras.Model) -> None:
     """Set the states of stateful recurrent layers to zero. The function also works in compiled
     code.
     """
@@ -57,7 +57,7 @@ def fixed_batch(model: keras.Model, batch_size: int) -> int | None:
 
     Raises: UserError if the model does not accept ``batch_size``.
     """
-    whole = batch_of(model)
+    whole = fixed_batch_size(model)
     if whole not in (None, batch_size):
         raise UserError(
             f"the model accepts only batches of {whole} examples. Set training.batch_size = "

@@ -15,7 +15,7 @@ from fluffle.worker.training.optimizer_names import check_parameters, optimizer_
 from fluffle.worker.type_aliases import Variable
 
 
-def of_keras(table: TrainingTable) -> keras.Optimizer:
+def make_keras_optimizer(table: TrainingTable) -> keras.Optimizer:
     """Returns the Keras optimizer that this table names. Raises: UserError if Keras has no such
     optimizer, or if the optimizer does not accept the parameters.
     """

@@ -15,22 +15,22 @@ import numpy as np
 
 from fluffle.schemas import Plan, Tensors
 from fluffle.schemas.tensors import spec
-from fluffle.worker.data.nested_arrays import mapped
+from fluffle.worker.data.nested_arrays import map_structure
 from fluffle.worker.tasks.keras.losses import compile_model
 from fluffle.worker.tasks.registry import load_task
 from fluffle.worker.tasks.task import Task, examples_of
 from fluffle.worker.training.algorithms.registry import own_model
 from fluffle.worker.training.keras.building import new_model, seeded
 from fluffle.worker.training.keras.local_state import use_statistics
-from fluffle.worker.training.keras.optimizers import of_keras
+from fluffle.worker.training.keras.optimizers import make_keras_optimizer
 from fluffle.worker.training.keras.variables import (
-    has_own,
+    overrides_method,
     parameters_of,
     payload,
     tables_of,
     weights_of,
 )
-from fluffle.worker.training.keras.weight_groups import travel_of
+from fluffle.worker.training.keras.weight_groups import select_weights
 from fluffle.worker.type_aliases import Leaf
 
 
@@ -45,14 +45,14 @@ def keras_model(plan: Plan, weights: Tensors, state: Tensors | None = None) -> k
     task = load_task(plan)
     with seeded(plan.seed):  # the same seed as in every trainer
         model = new_model(task)
-    return compiled(with_weights(model, plan, weights, state), task, plan)
+    return compile_as_client(with_weights(model, plan, weights, state), task, plan)
 
 
 def with_weights(
     model: keras.Model, plan: Plan, weights: Tensors, state: Tensors | None
 ) -> keras.Model:
     """Assign the weights to the model; returns the model. Raises: as ``keras_model``."""
-    travel = travel_of(plan.weights, model)
+    travel = select_weights(plan.weights, model)
     if state is not None:
         weights = own_model(plan, state, weights)
     if travel is not None:
@@ -71,11 +71,11 @@ def with_weights(
     return model
 
 
-def compiled(model: keras.Model, task: Task, plan: Plan) -> keras.Model:
+def compile_as_client(model: keras.Model, task: Task, plan: Plan) -> keras.Model:
     """Compile the model as clients do; returns the model."""
-    if model.compiled and has_own(model, "train_step"):  # the model has its own optimizers
+    if model.compiled and overrides_method(model, "train_step"):  # the model has its own optimizers
         return model
-    optimizer = of_keras(plan.training)
+    optimizer = make_keras_optimizer(plan.training)
     optimizer.build(parameters_of(model))  # otherwise Keras warns when the file is loaded
     compile_model(task, model, optimizer)
     return model
@@ -114,4 +114,4 @@ def _input_of(task: Task, inputs: Any) -> Any:
         x = tf.convert_to_tensor(array[:1])
         return tf.TensorSpec([None, *x.shape[1:]], x.dtype)
 
-    return mapped(spec_of, examples_of(task, "test").x)
+    return map_structure(spec_of, examples_of(task, "test").x)

@@ -11,9 +11,9 @@ import keras
 import numpy as np
 
 from fluffle.schemas import Plan, Tensors
-from fluffle.schemas.tensors import misfit, model_groups, spec
-from fluffle.worker.data.nested_arrays import mapped
-from fluffle.worker.metrics.binary_scores import Scores
+from fluffle.schemas.tensors import model_groups, spec, spec_mismatch
+from fluffle.worker.data.nested_arrays import map_structure
+from fluffle.worker.metrics.binary_scores import ScoreCollector
 from fluffle.worker.tasks.keras.losses import metrics_over_all
 from fluffle.worker.tasks.per_client_metrics import Indices
 from fluffle.worker.tasks.task import examples_of
@@ -29,9 +29,9 @@ from fluffle.worker.training.keras.variables import (
     payload,
     weights_of,
 )
-from fluffle.worker.training.keras.weight_groups import check_travels, named_paths, travel_of
+from fluffle.worker.training.keras.weight_groups import check_sent_size, named_paths, select_weights
 from fluffle.worker.training.model_trainer import ModelTrainer, batches_of
-from fluffle.worker.training.progress import Steps, counting
+from fluffle.worker.training.progress import Steps, count_steps
 from fluffle.worker.type_aliases import Nested
 
 
@@ -43,7 +43,7 @@ class KerasTrainer(ModelTrainer):
         super().__init__(plan)
         with seeded(plan.seed):
             self._model = model = new_model(self.task)
-        self._travel = travel_of(plan.weights, model)
+        self._travel = select_weights(plan.weights, model)
         # Compiling replaces the metrics that model() has given to compile.
         self._over_all = metrics_over_all(self.task, model)
         self._compile()
@@ -56,7 +56,7 @@ class KerasTrainer(ModelTrainer):
         if self._micro:
             check_losses(model, self._whole)
         self._spec = spec(payload(model))
-        check_travels(model, self._travel, self._copies)
+        check_sent_size(model, self._travel, self._copies)
 
     @abstractmethod
     def _compile(self) -> None:
@@ -70,7 +70,7 @@ class KerasTrainer(ModelTrainer):
 
     def _checked(self, whole: Tensors) -> Any:
         if (found := spec(model_groups(whole))) != self._spec:
-            wrong = misfit(found, self._spec, named_paths(self._model))
+            wrong = spec_mismatch(found, self._spec, named_paths(self._model))
             raise ValueError(
                 f"these weights do not fit the model of {self.plan.task.name}: {wrong}"
             )
@@ -86,22 +86,22 @@ class KerasTrainer(ModelTrainer):
             self._over_all, self.task, self._model, part, batches, predict
         )
 
-    def _collect(self, weights: Any, scores: Scores) -> None:
+    def _collect(self, weights: Any, scores: ScoreCollector) -> None:
         batches = batches_of(self._test_indices, self._whole)
         predict = self._predictor(weights)
         measure_over_all({"scores": scores}, self.task, self._model, "test", batches, predict)
 
     def _apply(self, function: OfBatch, whole: Tensors, part: str, indices: Indices) -> list[Any]:
-        examples = [mapped(np.asarray, half) for half in examples_of(self.task, part)]
+        examples = [map_structure(np.asarray, half) for half in examples_of(self.task, part)]
         # The variables keep their values, because JAX's trainers do not own them.
         values = [(variable, whole[name]) for name, variable in weights_of(self._model).items()]
         results = []
-        with keras.StatelessScope(values), counting(Steps()) as steps:
+        with keras.StatelessScope(values), count_steps(Steps()) as steps:
             for chosen in steps.of(batches_of(indices, self._whole)):
-                arrays = (mapped(itemgetter(chosen), half) for half in examples)
-                x, y = (mapped(keras.ops.convert_to_tensor, half) for half in arrays)
+                arrays = (map_structure(itemgetter(chosen), half) for half in examples)
+                x, y = (map_structure(keras.ops.convert_to_tensor, half) for half in arrays)
                 results.append(
-                    mapped(np.asarray, function(self._model, self.task.preprocess(x), y))
+                    map_structure(np.asarray, function(self._model, self.task.preprocess(x), y))
                 )
         return results
 

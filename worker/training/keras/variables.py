@@ -25,7 +25,7 @@ def parameters_of(model: keras.Model) -> list[Variable]:
     return [v for v in model.trainable_weights if _is_float(v)]
 
 
-def values_of(model: keras.Model) -> list[Variable]:
+def non_trainable_of(model: keras.Model) -> list[Variable]:
     """Returns all weights that are not trained. Messages contain the values of these weights, never
     differences.
 
@@ -41,14 +41,21 @@ def values_of(model: keras.Model) -> list[Variable]:
 
 def weights_of(model: keras.Model) -> dict[str, Variable]:
     """Returns all weights by their names in messages. Those that are trained come first."""
-    return {**named("trainable", parameters_of(model)), **named("non_trainable", values_of(model))}
+    return {
+        **named("trainable", parameters_of(model)),
+        **named("non_trainable", non_trainable_of(model)),
+    }
 
 
 def payload(model: keras.Model) -> Tensors:
     """Returns the arrays that a message contains: all weights, and the hash of look-up tables."""
     found = {name: np.asarray(v.value) for name, v in weights_of(model).items()}
     tables = tables_of(model)
-    return found if tables is None else {**found, f"non_trainable/{len(values_of(model))}": tables}
+    return (
+        found
+        if tables is None
+        else {**found, f"non_trainable/{len(non_trainable_of(model))}": tables}
+    )
 
 
 def generators_of(model: keras.Model) -> list[Variable]:
@@ -89,7 +96,7 @@ def _is_float(variable: Variable) -> bool:
     return "float" in variable.dtype
 
 
-def has_own(model: keras.Model, method: str) -> bool:
+def overrides_method(model: keras.Model, method: str) -> bool:
     """Returns whether the model's class defines this method itself, instead of inheriting Keras's
     method.
     """

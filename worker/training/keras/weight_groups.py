@@ -14,12 +14,12 @@ from fluffle.schemas.tables.training import WeightsTable
 from fluffle.schemas.tensors import spec
 from fluffle.worker.keras_internals import layers_of
 from fluffle.worker.training.keras.variables import payload, weights_of
-from fluffle.worker.training.message_size import check_fits
-from fluffle.worker.training.weight_selection import Group, Travel, grouped
+from fluffle.worker.training.message_size import check_message_size
+from fluffle.worker.training.weight_selection import Group, WeightSelection, assign_groups
 from fluffle.worker.type_aliases import Variable
 
 
-def travel_of(table: WeightsTable | None, model: keras.Model) -> Travel | None:
+def select_weights(table: WeightsTable | None, model: keras.Model) -> WeightSelection | None:
     """Freeze the weights of the group ``freeze``. Returns the model's groups, or None without a
     table. Raises: UserError if the patterns do not fit the model.
     """
@@ -29,27 +29,27 @@ def travel_of(table: WeightsTable | None, model: keras.Model) -> Travel | None:
     _freeze(model, {key for key, group in groups.items() if group in ("freeze", "receive")})
     paths = paths_of(model)
     weights = weights_of(model)
-    return Travel(
+    return WeightSelection(
         payload(model),
         {name: groups[id(v)] for name, v in weights.items()},
         {name: f"{name.partition('/')[0]}/{paths[id(v)]}" for name, v in weights.items()},
     )
 
 
-def check_travels(model: keras.Model, travel: Travel | None, copies: int = 1) -> None:
+def check_sent_size(model: keras.Model, travel: WeightSelection | None, copies: int = 1) -> None:
     """Check that the weights to send are not too large for a message.
 
     copies: the number of tensors that are sent for each trainable tensor.
     """
     if travel is None:
-        check_fits(spec(payload(model)), lambda: named_paths(model), copies)
+        check_message_size(spec(payload(model)), lambda: named_paths(model), copies)
     else:
-        check_fits(spec(travel.initial()), copies=copies)
+        check_message_size(spec(travel.initial()), copies=copies)
 
 
 def groups_of(table: WeightsTable, model: keras.Model) -> Mapping[int, Group]:
     """Returns the group of each weight. Raises: UserError if the patterns do not fit the model."""
-    return grouped(table, {path: key for key, path in paths_of(model).items()})
+    return assign_groups(table, {path: key for key, path in paths_of(model).items()})
 
 
 def paths_of(model: keras.Model) -> dict[int, str]:

@@ -17,12 +17,12 @@ import numpy as np
 from fluffle.base.errors import describe
 from fluffle.schemas import Plan, UserError
 from fluffle.schemas.tensors import Array
-from fluffle.worker.tasks.named_arrays import why_unfit
+from fluffle.worker.tasks.named_arrays import why_incompatible
 from fluffle.worker.tasks.registry import load_task, users_code
 from fluffle.worker.training.interface import InitialWeights
 from fluffle.worker.training.keras.building import new_model, seeded
 from fluffle.worker.training.keras.variables import payload, tables_of, weights_of
-from fluffle.worker.training.keras.weight_groups import groups_of, paths_of, travel_of
+from fluffle.worker.training.keras.weight_groups import groups_of, paths_of, select_weights
 from fluffle.worker.training.weight_selection import Group
 
 
@@ -39,7 +39,7 @@ def transfer(plan: Plan, path: Path) -> InitialWeights:
     their_paths = paths_of(theirs)
     found = {their_paths[id(v)]: np.asarray(v.value) for v in theirs.weights}
     groups = {} if plan.weights is None else groups_of(plan.weights, model)
-    travel = travel_of(plan.weights, model)
+    travel = select_weights(plan.weights, model)
     paths = paths_of(model)
     whole = payload(model)
     said = []
@@ -84,4 +84,4 @@ def _misfit(key: str, ours: Array, found: Mapping[str, Array], group: Group) -> 
         return "the weight is frozen, and every worker builds it from the task"
     if group == "keep":
         return "clients keep this weight and do not send it"
-    return why_unfit(found.get(key), ours, "the file")
+    return why_incompatible(found.get(key), ours, "the file")

@@ -17,7 +17,7 @@ from pathlib import Path
 
 import numpy as np
 
-from fluffle.aggregator.mapped_tensors import have_read, set_aside
+from fluffle.aggregator.mapped_tensors import release_pages, spill_to_disk
 from fluffle.aggregator.strategies.arithmetic.state_operations import entry_of, is_exact
 from fluffle.aggregator.strategies.arithmetic.summation import Sum, blocks, cast_like
 from fluffle.aggregator.strategies.arithmetic.trajectory import WATCHED_VALUES
@@ -105,7 +105,7 @@ def with_entries(state: State, changed: dict[str, LastDelta]) -> State:
 
 def add_new(state: State, update: ClientUpdate, staleness: int, folder: Path | None) -> State:
     """Add an update to the open buffer. Integers and booleans come from the newest update.
-    folder: as for ``set_aside``.
+    folder: as for ``spill_to_disk``.
     """
     prefix = f"{NEW}{entry_of(update.client)}/"
     updates = 1.0 + (float(state[prefix + _FACTS][-1]) if prefix + _FACTS in state else 0.0)
@@ -114,7 +114,7 @@ def add_new(state: State, update: ClientUpdate, staleness: int, folder: Path | N
         if updates > 1 and not is_exact(key, array):
             tensors[key] = _mean_with(state[prefix + key], array, updates)
     # A view would keep the whole message in memory.
-    state |= {prefix + key: array for key, array in set_aside(tensors, folder).items()}
+    state |= {prefix + key: array for key, array in spill_to_disk(tensors, folder).items()}
     state[prefix + _FACTS] = np.array([update.examples, staleness, updates], np.float64)
     return state
 
@@ -127,7 +127,7 @@ def _mean_with(mean: Array, newest: Array, updates: float) -> Array:
         earlier = before[part].astype(np.float64)
         change = last[part].astype(np.float64) - earlier
         now[part] = cast_like(earlier + change / updates, now[part])
-        have_read([before[part]])
+        release_pages([before[part]])
     return now.reshape(newest.shape)
 
 
@@ -140,13 +140,13 @@ def new_deltas(state: State) -> dict[str, NewDelta]:
     return found
 
 
-def with_gone(state: State, sites: Iterable[str]) -> State:
+def mark_departed(state: State, sites: Iterable[str]) -> State:
     """Returns a state whose next version forgets these sites."""
     return state | {_GONE + entry_of(site): np.array(True) for site in sites}
 
 
-def take_gone(state: State) -> set[str]:
-    """Remove the marks of ``with_gone`` from the state. Returns their entries."""
+def pop_departed(state: State) -> set[str]:
+    """Remove the marks of ``mark_departed`` from the state. Returns their entries."""
     keys = [key for key in state if key.startswith(_GONE)]
     for key in keys:
         del state[key]

@@ -14,7 +14,7 @@ from typing import NamedTuple
 import numpy as np
 
 from fluffle.aggregator.expected_norm import STRAIGHT_LINE
-from fluffle.aggregator.mapped_tensors import have_read
+from fluffle.aggregator.mapped_tensors import release_pages
 from fluffle.aggregator.strategies.arithmetic.server_optimizers import Sgd
 from fluffle.aggregator.strategies.arithmetic.state_operations import is_non_trainable, server_step
 from fluffle.aggregator.strategies.arithmetic.summation import Sum, add_all_scaled, squared_norm
@@ -26,7 +26,7 @@ from fluffle.aggregator.strategies.methods.balanced.cache_entries import (
     NewDelta,
     last_deltas,
     new_deltas,
-    take_gone,
+    pop_departed,
     with_entries,
 )
 from fluffle.schemas import Tensors
@@ -56,14 +56,14 @@ class CacheLimits(NamedTuple):
         return cls(training, int(capacity))
 
 
-class Memory:
+class DeltaCache:
     """The clients' last deltas between the closing of a buffer and the next version."""
 
     def __init__(self, state: State, fades: bool) -> None:
         """fades: whether outdated running statistics lose their weight."""
         self._fades = fades
         self._state = dict(state)
-        gone = take_gone(self._state)
+        gone = pop_departed(self._state)
         self.training, self._capacity = CacheLimits.of(state)
         self._model = model_of(state)
         self.trajectory = Trajectory.of(state).ending_at(self._model)
@@ -125,7 +125,7 @@ class Memory:
         facts = DeltaFacts(new.examples, new.staleness, length)
         base = self.trajectory.points[-1] - self.trajectory.change_since(new.staleness)
         last = LastDelta(facts, new.tensors, sample(new.tensors, self._model), base)
-        have_read(new.tensors.values())
+        release_pages(new.tensors.values())
         return last
 
     def _set_unusual_aside(self) -> dict[str, LastDelta]:
@@ -183,5 +183,5 @@ def _sum(terms: Iterable[tuple[float, Tensors]], key: str, part: slice) -> Sum:
     total = np.zeros(part.stop - part.start)
     rows: list[tuple[float, Array]] = [(w, tensors[key].reshape(-1)[part]) for w, tensors in terms]
     add_all_scaled(total, rows)
-    have_read(row for _, row in rows)
+    release_pages(row for _, row in rows)
     return total

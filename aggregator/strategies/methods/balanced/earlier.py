@@ -16,7 +16,7 @@ import numpy as np
 
 from fluffle.aggregator.strategies.base import State
 from fluffle.aggregator.strategies.methods.balanced.cache_entries import LastDelta, NewDelta
-from fluffle.aggregator.strategies.methods.balanced.delta_cache import LIMITS, Memory, Terms
+from fluffle.aggregator.strategies.methods.balanced.delta_cache import LIMITS, DeltaCache, Terms
 
 #: A gain of 1 moves the model as fast as rounds whose clients all have the mean duration.
 MIN_GAIN = 1.0
@@ -66,7 +66,7 @@ def first_formula(state: State, fades: bool) -> State:
     return _Step(state, fades).following()
 
 
-class _Step(Memory):
+class _Step(DeltaCache):
     def __init__(self, state: State, fades: bool) -> None:
         schedule = _Schedule(*state[LIMITS].tolist())
         self._schedule = replace(schedule, version=schedule.version + 1)

@@ -40,16 +40,16 @@ from fluffle.aggregator.strategies.arithmetic.server_optimizers import Sgd
 from fluffle.aggregator.strategies.arithmetic.staleness_weights import constant
 from fluffle.aggregator.strategies.arithmetic.state_operations import Plain, with_model
 from fluffle.aggregator.strategies.arithmetic.trajectory import Trajectory
-from fluffle.aggregator.strategies.base import State, Strategy, innermost, model_of
+from fluffle.aggregator.strategies.base import State, Strategy, model_of, unwrap_strategy
 from fluffle.aggregator.strategies.methods.balanced.cache_entries import (
     SAMPLE_BYTES,
     add_new,
-    with_gone,
+    mark_departed,
 )
 from fluffle.aggregator.strategies.methods.balanced.delta_cache import (
     LIMITS,
     CacheLimits,
-    Memory,
+    DeltaCache,
     Terms,
 )
 from fluffle.aggregator.strategies.methods.balanced.earlier import first_formula
@@ -69,7 +69,7 @@ FEW_CLIENTS = 48
 LESS_SPACE = "With a low aggregation.max_cache_mb, a new run remembers no updates"
 
 
-def _next_version(memory: Memory, waiting: int) -> State:
+def _next_version(memory: DeltaCache, waiting: int) -> State:
     if not memory.counting:  # only sites that have left have answered
         return memory.moved_by([])
     delay = _delay(memory)
@@ -87,7 +87,7 @@ def _next_version(memory: Memory, waiting: int) -> State:
     return memory.moved_by(terms)
 
 
-def _delay(memory: Memory) -> float:
+def _delay(memory: DeltaCache) -> float:
     """Returns T. In a mean of roots, a few very slow clients do not slow down the others."""
     roots = []
     for last in memory.counting.values():
@@ -177,39 +177,39 @@ class Balanced(Plain):
 
     def accept(self, state: State, update: ClientUpdate, staleness: int) -> State:
         """Add the update to the buffer."""
-        if not remembers(state):
+        if not has_delta_cache(state):
             return self.otherwise.accept(state, update, staleness)
         return add_new(state, update, staleness, self.disk.folder if self.disk else None)
 
     def step(self, state: State) -> State:
         """Make the next version."""
-        if not remembers(state):
+        if not has_delta_cache(state):
             return self.otherwise.step(state)
         if self.formula == 1:
             return first_formula(state, self.fades)
         # Sites are in both numbers, so a replay has the same difference, whoever has joined.
-        return _next_version(Memory(state, self.fades), waiting=self.clients - self.training)
+        return _next_version(DeltaCache(state, self.fades), waiting=self.clients - self.training)
 
 
-def remembers(state: State) -> bool:
+def has_delta_cache(state: State) -> bool:
     """Returns whether this is the state of a run that remembers its clients' last deltas."""
     return LIMITS in state
 
 
 def without_sites(state: State, sites: Collection[str]) -> State:
     """Returns a state whose next version has no part of these sites' deltas."""
-    return with_gone(state, sites) if sites and remembers(state) else state
+    return mark_departed(state, sites) if sites and has_delta_cache(state) else state
 
 
 def memory_note(strategy: Strategy, state: State) -> str | None:
     """Returns the line that says which formula a run with this first state has; None for other
     strategies.
     """
-    strategy = innermost(strategy)
+    strategy = unwrap_strategy(strategy)
     if not isinstance(strategy, Balanced):
         return None
     model = model_of(state)
-    if not remembers(state):
+    if not has_delta_cache(state):
         return (
             f"balanced uses the formula of paced, because {strategy.obstacle(model)}. So slow "
             "clients count less than their examples"

@@ -1,7 +1,7 @@
 """Runs a ServerApp as it is, on a ``Grid`` of Fluffle.
 
-    the app ─> interface ─> post ─> couriers, over_broker ─> the ClientApp
-       └─> watching ─> rounds ─> run_folder: the ledger and the journal
+    the app ─> interface ─> message_scheduler ─> transports, broker_transport ─> the ClientApp
+       └─> strategy_observer ─> rounds ─> run_folder: the ledger and the journal
 
 The app decides and computes everything. Fluffle delivers its messages, and records what it sees.
 

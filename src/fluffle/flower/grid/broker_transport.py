@@ -1,4 +1,4 @@
-"""The courier of the real clock: messages are turns on a broker, and workers answer them.
+"""The transport of the real clock: messages are turns on a broker, and workers answer them.
 
 The run publishes one model without content, because its plan tells workers which app to load. A
 turn carries its message, and an update carries the reply. Workers keep the clients' states, and the
@@ -20,13 +20,13 @@ import numpy as np
 from fluffle.base import global_random
 from fluffle.broker import Closed, Delivery, Envelope, LeadershipLost
 from fluffle.flower.grid.run_folder import RunFolder
-from fluffle.flower.grid.transports import Answer, Errand
+from fluffle.flower.grid.transports import ClientCall, ClientReply
 from fluffle.flower.serialisation import message_among
 from fluffle.flower.task_parameters import NO_MODEL
-from fluffle.plugins.registry import FOLDER, restored
+from fluffle.plugins.registry import FOLDER, preserve_env_var
 from fluffle.results.run_folders import NODE
 from fluffle.runner.placement import Placement
-from fluffle.runner.workers import Processes, Threads, WorkerGroup
+from fluffle.runner.workers import WorkerGroup, WorkerProcesses, WorkerThreads
 from fluffle.schemas import (
     Assignment,
     ClientFailed,
@@ -46,8 +46,8 @@ _log = logging.getLogger(__name__)
 _PREFETCH = 8
 
 
-class OverBroker:
-    """A ``Courier`` that leads a federation, and starts the workers that the user asks for."""
+class BrokerTransport:
+    """A ``Transport`` that leads a federation, and starts the workers that the user asks for."""
 
     def __init__(self, folder: RunFolder, placement: Placement, stack: ExitStack) -> None:
         """stack: ends the workers and the connection."""
@@ -69,35 +69,35 @@ class OverBroker:
         self._publish(final=False)
         self._workers: WorkerGroup
         if placement.workers:
-            self._workers = Processes(replace(placement, url=url), False, run)
+            self._workers = WorkerProcesses(replace(placement, url=url), False, run)
         else:
-            stack.enter_context(restored(FOLDER))
+            stack.enter_context(preserve_env_var(FOLDER))
             os.environ[FOLDER] = str(run.code.resolve())
             states = ClientStates(run.folder / STATES, memory_bytes=0)
-            self._workers = Threads(broker, placement.slots, False, states)
+            self._workers = WorkerThreads(broker, placement.slots, False, states)
         stack.callback(self._workers.stop)
         stack.push(self._dismiss_workers)
-        restore = global_random.saved()
+        restore = global_random.save_rng_states()
         self._workers.start(self._stamp.run_id)
         restore()
 
-    def begin(self, errand: Errand) -> None:
-        """See ``Courier``."""
+    def begin(self, client_call: ClientCall) -> None:
+        """See ``Transport``."""
         if not self._open:  # a worker's thread in this process will seed them
-            self._restore_generators = global_random.saved()
+            self._restore_generators = global_random.save_rng_states()
         turn = Assignment(
             run=self._stamp,
-            assignment_id=assignment_id(self._stamp.run_id, errand.turn, errand.client),
-            client=errand.client,
-            turn=errand.turn,
+            assignment_id=assignment_id(self._stamp.run_id, client_call.turn, client_call.client),
+            client=client_call.client,
+            turn=client_call.turn,
             version=0,
-            after=errand.state["name"].tobytes().decode() if errand.state else "",
-            tensors=errand.message,
+            after=client_call.state["name"].tobytes().decode() if client_call.state else "",
+            tensors=client_call.message,
         )
         self._issue(turn)
 
-    def collect(self, timeout_s: float) -> Answer | None:
-        """See ``Courier``."""
+    def collect(self, timeout_s: float) -> ClientReply | None:
+        """See ``Transport``."""
         self._workers.check()
         try:
             self._issue_forgotten()
@@ -113,7 +113,7 @@ class OverBroker:
         return None
 
     def abandon(self, turn: int) -> None:
-        """See ``Courier``."""
+        """See ``Transport``."""
         for key in [key for key, (one, _) in self._open.items() if one.turn == turn]:
             self._forget(key)
 
@@ -127,7 +127,7 @@ class OverBroker:
     def _publish(self, final: bool) -> None:
         run = self._folder.run
         plan = Plan.of(run.experiment, "weights", code=run.code.absolute())
-        # The post simulates the devices, so that it knows when a reply is lost.
+        # The scheduler simulates the devices, so that it knows when a reply is lost.
         plan = plan.model_copy(update={"devices": None, "pause_s": (0.0, 0.0), "extras": True})
         tensors = {f"trainable/{name}": np.zeros(shape, dtype) for name, dtype, shape in NO_MODEL}
         model = GlobalModel(
@@ -148,7 +148,7 @@ class OverBroker:
                 return
             self._issue(turn)
 
-    def _answer_in(self, delivery: Delivery) -> Answer | None:
+    def _answer_in(self, delivery: Delivery) -> ClientReply | None:
         try:
             message = delivery.envelope.message()
         except DecodeError as error:
@@ -157,20 +157,20 @@ class OverBroker:
         if message.run != self._stamp:
             return None
         if isinstance(message, Event):
-            self._hear(message)
+            self._handle_event(message)
         if not isinstance(message, ClientUpdate | ClientFailed):
             return None
         if message.update_id not in self._open:
             return None  # a second or a late answer
         turn = self._forget(message.update_id)
         if isinstance(message, ClientFailed):
-            return Answer(turn.turn, message.worker, {}, failure=message.reason or "no reason")
+            return ClientReply(turn.turn, message.worker, {}, failure=message.reason or "no reason")
         name = state_name(turn.after or "", turn.turn, 0)
         state: Tensors = {"name": np.frombuffer(name.encode(), np.uint8)}
         reply = message_among(message.tensors)
-        return Answer(turn.turn, message.worker, reply, state, seconds=message.train_s)
+        return ClientReply(turn.turn, message.worker, reply, state, seconds=message.train_s)
 
-    def _hear(self, event: Event) -> None:
+    def _handle_event(self, event: Event) -> None:
         if event.kind == "unable":
             _log.warning(f"{event.worker} cannot work for this run: {event.reason!r}")
         if event.kind == "training":

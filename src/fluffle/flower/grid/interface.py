@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from typing import Any
 
-from fluffle.flower.grid.message_scheduler import Post, Turn
+from fluffle.flower.grid.message_scheduler import MessageScheduler, PendingMessage
 from fluffle.flower.grid.rounds import Rounds
 from fluffle.flower.grid.thread_pool import wait_with_others
 from fluffle.flower.internals import is_watching_nodes, set_message_id
@@ -39,7 +39,7 @@ class Fatal(BaseException):
 
 
 @contextmanager
-def fatal() -> Iterator[None]:
+def fatal_user_errors() -> Iterator[None]:
     """Inside this context, a UserError ends the ServerApp."""
     try:
         yield
@@ -51,7 +51,7 @@ def fatal() -> Iterator[None]:
 class _Open:
     """A message whose reply the ServerApp has not received."""
 
-    turn: Turn
+    turn: PendingMessage
     #: The message without its content.
     head: Any
     base_version: int
@@ -60,13 +60,13 @@ class _Open:
 class FluffleGrid(Grid):  # type: ignore[misc,unused-ignore]
     """The ``Grid`` of one run. Flower describes the public methods, except those that wait."""
 
-    def __init__(self, post: Post, rounds: Rounds, experiment: Experiment) -> None:
-        self.post = post
+    def __init__(self, scheduler: MessageScheduler, rounds: Rounds, experiment: Experiment) -> None:
+        self.scheduler = scheduler
         #: The app's ``time.time``.
         self.unix_time: Callable[[], float] = time.time
         self._rounds = rounds
         self._clients = dict.fromkeys(map(str, range(experiment.task.clients)))
-        self._hides_absent = post.is_virtual and experiment.participation.only_available
+        self._hides_absent = scheduler.is_virtual and experiment.participation.only_available
         self._run = Run.create_empty(1)
         self._lock = threading.RLock()
         self._open: dict[str, _Open] = {}
@@ -101,8 +101,10 @@ class FluffleGrid(Grid):  # type: ignore[misc,unused-ignore]
         # This thread of Flower asks at real times, which must not change a simulation.
         is_watcher = is_watching_nodes()
         if self._hides_absent and not is_watcher:
-            now = self.post.now()
-            self._listed = [node_of(c) for c in self._clients if self.post.next_there(c) <= now]
+            now = self.scheduler.now()
+            self._listed = [
+                node_of(c) for c in self._clients if self.scheduler.next_there(c) <= now
+            ]
         return list(self._listed)
 
     def push_messages(self, messages: Iterable[Any]) -> list[str]:
@@ -117,11 +119,13 @@ class FluffleGrid(Grid):  # type: ignore[misc,unused-ignore]
                     f"A message was not sent, because there is no node {about.dst_node_id}"
                 )
                 continue
-            with self._lock, fatal():
+            with self._lock, fatal_user_errors():
                 self._rounds.sending()
-                turn = self.post.send(message)
+                turn = self.scheduler.send(message)
                 self._rounds.sent(turn)
-                if self.post.is_virtual:  # the ClientApp has got the real time, which it lives in
+                if (
+                    self.scheduler.is_virtual
+                ):  # the ClientApp has got the real time, which it lives in
                     about.created_at = self.unix_time()
                 head = Message(error=Error(ErrorCode.UNKNOWN), metadata=about)
                 self._open[str(turn.number)] = _Open(turn, head, self._rounds.version)
@@ -131,14 +135,14 @@ class FluffleGrid(Grid):  # type: ignore[misc,unused-ignore]
 
     def pull_messages(self, message_ids: Iterable[str]) -> list[Any]:
         """Returns the replies that have arrived, in the order of their messages."""
-        with self._lock, fatal():
-            self.post.catch_up()
+        with self._lock, fatal_user_errors():
+            self.scheduler.catch_up()
             wanted = set(message_ids)
             for one in wanted & self._late.keys():
                 self._open[one] = self._late.pop(one)
             ids = sorted(self._open.keys() & wanted, key=int)
             self._pass_time_if_asked_again(ids)
-            now = self.post.now()
+            now = self.scheduler.now()
             return self._close([one for one in ids if self._open[one].turn.ends_at <= now])
 
     def send_and_receive(
@@ -146,15 +150,15 @@ class FluffleGrid(Grid):  # type: ignore[misc,unused-ignore]
     ) -> list[Any]:
         """Send the messages; returns the replies that arrive in time, in the same order."""
         ids = self.push_messages(messages)
-        deadline = math.inf if timeout is None else self.post.now() + timeout
+        deadline = math.inf if timeout is None else self.scheduler.now() + timeout
 
         def wait() -> None:
-            with fatal():
+            with fatal_user_errors():
                 for turn in [self._open[one].turn for one in ids]:
-                    self.post.wait(lambda: min(turn.ends_at, deadline))  # noqa: B023 called at once
+                    self.scheduler.wait(lambda: min(turn.ends_at, deadline))  # noqa: B023 called at once
 
         wait_with_others(wait)
-        with self._lock, fatal():
+        with self._lock, fatal_user_errors():
             self._set_late_ones_aside(ids)
             return self._close(ids)
 
@@ -164,24 +168,26 @@ class FluffleGrid(Grid):  # type: ignore[misc,unused-ignore]
         """Let the run's time pass."""
         if not self._open:
             self._count_wait()
-        end = self.post.now() + seconds
-        with fatal():
-            self.post.wait(lambda: end)
+        end = self.scheduler.now() + seconds
+        with fatal_user_errors():
+            self.scheduler.wait(lambda: end)
 
     def wait_for_another_node(self) -> None:
         """Wait until an absent device is available."""
         count = len(self._clients)
-        now = self.post.now()
-        times = [self.post.next_there(client) for client in self._clients if self._hides_absent]
+        now = self.scheduler.now()
+        times = [
+            self.scheduler.next_there(client) for client in self._clients if self._hides_absent
+        ]
         later = [at for at in times if at > now]
-        with fatal():
+        with fatal_user_errors():
             if not later:
                 raise UserError(
                     f"The app's strategy waits for more nodes than the run has ({count}). Raise "
                     "task.clients with --set, or lower the app's min_… values."
                 )
             self._count_wait(never=min(later) == math.inf)
-            self.post.wait(lambda: min(later))
+            self.scheduler.wait(lambda: min(later))
 
     def _count_wait(self, never: bool = False) -> None:
         self._waits += 1
@@ -197,9 +203,9 @@ class FluffleGrid(Grid):  # type: ignore[misc,unused-ignore]
 
     def _pass_time_if_asked_again(self, ids: list[str]) -> None:
         """A ServerApp may pull in a loop without a sleep. Then virtual time must pass here."""
-        if not (self.post.is_virtual and ids):
+        if not (self.scheduler.is_virtual and ids):
             return
-        now = self.post.now()
+        now = self.scheduler.now()
         at, pulled = self._pulled
         if at != now:
             self._pulled = now, set(ids)
@@ -207,15 +213,15 @@ class FluffleGrid(Grid):  # type: ignore[misc,unused-ignore]
             pulled.update(ids)
         else:
             ends = [self._open[one].turn.ends_at for one in pulled if one in self._open]
-            self.post.wait(lambda: min(ends))
+            self.scheduler.wait(lambda: min(ends))
 
     # ---- replies
 
     def _set_late_ones_aside(self, ids: list[str]) -> None:
         for one in ids:
             message = self._open[one]
-            is_late = message.turn.ends_at > self.post.now() or message.turn.missed == "late"
-            if is_late and (turn := self.post.set_aside(message.turn)):
+            is_late = message.turn.ends_at > self.scheduler.now() or message.turn.missed == "late"
+            if is_late and (turn := self.scheduler.set_aside(message.turn)):
                 self._late[one] = replace(message, turn=turn)
 
     def _close(self, ids: list[str]) -> list[Any]:
@@ -223,15 +229,15 @@ class FluffleGrid(Grid):  # type: ignore[misc,unused-ignore]
         for one in ids:
             message = self._open.pop(one)
             turn = message.turn
-            self.post.close(turn)
+            self.scheduler.close(turn)
             if turn.is_late:
-                self.post.take_up(turn)
+                self.scheduler.take_up(turn)
             reply = _reply_to(message)
             if turn.is_late:
                 self._rounds.closed_late(turn, reply, message.base_version)
             else:
                 self._rounds.closed(turn, reply)
-            if reply is not None and self.post.is_virtual:
+            if reply is not None and self.scheduler.is_virtual:
                 took_s = turn.ends_at - turn.sent_at
                 reply.metadata.created_at = message.head.metadata.created_at + took_s
             if reply is not None:

@@ -19,9 +19,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from fluffle.aggregator.ledger.disk import writing
+from fluffle.aggregator.ledger.disk import explain_write_errors
 from fluffle.base.durable_files import sync
-from fluffle.flower.grid.transports import Answer
+from fluffle.flower.grid.transports import ClientReply
 from fluffle.schemas import Tensors
 from fluffle.schemas.codec import pack, unpack
 
@@ -37,19 +37,19 @@ _LARGE_BYTES = 2**30
 
 
 @dataclass(frozen=True)
-class Entry:
+class MessageRecord:
     """What has become of a message."""
 
     #: The message's ``digest_of``.
     digest: str
-    answer: Answer | None
+    answer: ClientReply | None
     #: Under the real clock: why the ServerApp has not received a reply.
     missed: str = ""
     #: Whether the ServerApp can pull the reply after its time-out. Release 0.3.0 dropped it.
     may_be_late: bool = True
 
 
-class Journal:
+class MessageJournal:
     """The journal in a run folder. Methods raise a UserError if it cannot be written."""
 
     def __init__(self, folder: Path) -> None:
@@ -57,20 +57,20 @@ class Journal:
         #: Where each turn's entry begins, and its length.
         self._places: dict[int, tuple[int, int]] = {}
         self.size = 0
-        with writing(self._path):
+        with explain_write_errors(self._path):
             # The replies reveal something about the clients' data.
             self._file = open(os.open(self._path, os.O_RDWR | os.O_CREAT, 0o600), "r+b")  # noqa: SIM115
             self._read_places()
             self._file.truncate(self.size)
 
-    def find(self, turn: int) -> Entry | None:
+    def find(self, turn: int) -> MessageRecord | None:
         """Returns the turn's newest entry, which may be from an earlier start."""
         if turn not in self._places:
             return None
         head, tensors = self._read(turn)
         may_be_late = head.get("may_be_late", False)
         if "worker" not in head:
-            return Entry(head["digest"], None, head["missed"], may_be_late)
+            return MessageRecord(head["digest"], None, head["missed"], may_be_late)
         reply = {name: array for name, array in tensors.items() if not name.startswith(_STATE)}
         state = {
             name.removeprefix(_STATE): array.copy()
@@ -78,8 +78,8 @@ class Journal:
             if name.startswith(_STATE)
         }
         kept = state if head["has_state"] else None
-        answer = Answer(turn, reply=reply, state=kept, **{name: head[name] for name in _FACTS})
-        return Entry(head["digest"], answer, head["missed"], may_be_late)
+        answer = ClientReply(turn, reply=reply, state=kept, **{name: head[name] for name in _FACTS})
+        return MessageRecord(head["digest"], answer, head["missed"], may_be_late)
 
     def forget_failures(self, after: int) -> None:
         """Let clients try again that have failed after this turn."""
@@ -87,7 +87,7 @@ class Journal:
             if self._read(turn)[0].get("failure"):
                 del self._places[turn]
 
-    def add(self, turn: int, entry: Entry) -> None:
+    def add(self, turn: int, entry: MessageRecord) -> None:
         """Store what has become of a turn's message."""
         head: dict[str, Any] = {"digest": entry.digest, "missed": entry.missed}
         head["may_be_late"] = entry.may_be_late
@@ -109,7 +109,7 @@ class Journal:
     def save(self) -> None:
         """Let the entries survive a loss of power."""
         if not self._file.closed:
-            with writing(self._path):
+            with explain_write_errors(self._path):
                 sync(self._file.fileno())
 
     def delete(self) -> None:
@@ -142,7 +142,7 @@ class Journal:
         if self._file.closed:
             return
         body = pack(head, tensors)
-        with writing(self._path):
+        with explain_write_errors(self._path):
             if self.size + len(body) > shutil.disk_usage(self._path).free:
                 _log.warning(
                     f"{self._path} has taken half of the free disk space, so it is deleted. After "

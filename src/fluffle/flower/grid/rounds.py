@@ -17,13 +17,13 @@ from typing import Any
 from fluffle.aggregator.coordinator.effects import MakeVersion, UpdateRecord
 from fluffle.aggregator.ledger.facts.totals import Traffic
 from fluffle.base.errors import printable
-from fluffle.flower.grid.message_scheduler import OBSERVING, Post, Turn
+from fluffle.flower.grid.message_scheduler import OBSERVING, MessageScheduler, PendingMessage
 from fluffle.flower.grid.run_folder import RunFolder
-from fluffle.flower.metrics import flat, of_evaluation
-from fluffle.monitor.terminal_display import readable
+from fluffle.flower.metrics import flatten_metrics, merge_metrics
+from fluffle.monitor.terminal_display import metric_rows
 from fluffle.schemas import Assignment, ClientFailed, Evaluation, RunStamp, Tensors, tensors_sha256
 from fluffle.schemas.messages import assignment_id
-from fluffle.worker.services.turn_answers import defined, numbers
+from fluffle.worker.services.turn_answers import defined_metrics, sanitise_metrics
 
 _log = logging.getLogger(__name__)
 
@@ -52,9 +52,9 @@ class _Update:
 class Rounds:
     """Writes the ledger of a ServerApp's run. Methods may raise a UserError."""
 
-    def __init__(self, folder: RunFolder, post: Post, progress: bool) -> None:
+    def __init__(self, folder: RunFolder, scheduler: MessageScheduler, progress: bool) -> None:
         self._folder = folder
-        self._post = post
+        self._scheduler = scheduler
         #: The newest version.
         self.version = 0
         self.model: Tensors = {}
@@ -117,11 +117,11 @@ class Rounds:
         """Store the newest version's metrics, because no further ones are expected."""
         if not self._has_first:
             return
-        found = of_evaluation(self._measured.get("server"), self._measured.get("clients"))
+        found = merge_metrics(self._measured.get("server"), self._measured.get("clients"))
         self._measured = {}
         if not found:
             return
-        self._metrics = defined(numbers(found))
+        self._metrics = defined_metrics(sanitise_metrics(found))
         if self._metrics and self._folder.is_open(self.version):
             evaluation = Evaluation(
                 run=self._stamp(),
@@ -130,7 +130,7 @@ class Rounds:
                 metrics=self._metrics,
                 examples=0,
             )
-            self._folder.ledger.record_evaluation(evaluation, self._post.now())
+            self._folder.ledger.record_evaluation(evaluation, self._scheduler.now())
 
     # ---- what the grid does
 
@@ -139,7 +139,7 @@ class Rounds:
         if not self._has_strategy and self._updates:
             self.end(None)
 
-    def sent(self, turn: Turn) -> None:
+    def sent(self, turn: PendingMessage) -> None:
         """The ServerApp has sent a message."""
         self._bases[turn.number] = self.version
         self._last_turn = turn.number
@@ -147,7 +147,7 @@ class Rounds:
             self._store_first()
             self.store_evaluation()
 
-    def closed(self, turn: Turn, reply: Any) -> None:
+    def closed(self, turn: PendingMessage, reply: Any) -> None:
         """A turn has ended. reply: what the ServerApp receives, or None."""
         base_version = self._bases.pop(turn.number)
         counts = self._counts(turn)
@@ -173,7 +173,7 @@ class Rounds:
         outcome = "failed" if has_failed else turn.missed or turn.kind
         self._add_traffic(outcome, turn.bytes_up, turn.bytes_down)
 
-    def closed_late(self, turn: Turn, reply: Any, base_version: int) -> None:
+    def closed_late(self, turn: PendingMessage, reply: Any, base_version: int) -> None:
         """The ServerApp receives the reply of a turn that has already ended as a dropout."""
         if turn.answer is not None and reply.has_content() and self._counts(turn):
             self._has_result = True
@@ -181,7 +181,7 @@ class Rounds:
             weightless = replace(turn, bytes_down=0, answer=replace(turn.answer, reply={}))
             self._add_update(weightless, reply.content, base_version)
 
-    def _counts(self, turn: Turn) -> bool:
+    def _counts(self, turn: PendingMessage) -> bool:
         return turn.kind == "train" or not (self._has_strategy or turn.kind in OBSERVING)
 
     def finish(self, status: str, detail: str) -> None:
@@ -193,7 +193,7 @@ class Rounds:
         self.store_evaluation()
         if status == "finished":
             self._folder.expect(ledger.latest_version())
-        ledger.finish(status, detail, [], {}, self._post.now())
+        ledger.finish(status, detail, [], {}, self._scheduler.now())
 
     # ---- the ledger
 
@@ -217,15 +217,17 @@ class Rounds:
             folder.journal.save()
         made = MakeVersion(self.version, state, closed_by, records, turn=self._last_turn)
         keep = folder.run.experiment.aggregation.keep_versions
-        folder.ledger.make_version(made, sizes, self._post.now() if self.version else 0.0, keep)
+        folder.ledger.make_version(
+            made, sizes, self._scheduler.now() if self.version else 0.0, keep
+        )
         if self.version and time.monotonic() >= self._next_line_at:
             self._next_line_at = time.monotonic() + _LINE_EVERY_S
             before = "".join(
-                f"  last {name} {value}" for name, value in readable(self._metrics)[:1]
+                f"  last {name} {value}" for name, value in metric_rows(self._metrics)[:1]
             )
             _log.info(f"round {self.version}  replies {len(records)}{before}")
 
-    def _add_update(self, turn: Turn, content: Any, base_version: int) -> None:
+    def _add_update(self, turn: PendingMessage, content: Any, base_version: int) -> None:
         assert turn.answer is not None
         update = self._updates.setdefault(
             turn.client, _Update(turn.number, turn.kind, base_version)
@@ -243,7 +245,9 @@ class Rounds:
             examples = metrics.pop(name, None)
             if isinstance(examples, int | float) and 1 <= examples <= _MAX_EXAMPLES:
                 update.examples = round(examples)
-        update.metrics = defined(numbers(flat(metrics))) or update.metrics
+        update.metrics = (
+            defined_metrics(sanitise_metrics(flatten_metrics(metrics))) or update.metrics
+        )
 
     def _record_of(self, client: str, update: _Update) -> UpdateRecord:
         return UpdateRecord(
@@ -260,7 +264,7 @@ class Rounds:
             received_bytes=update.bytes_down,
         )
 
-    def _add_failure(self, turn: Turn, reason: str) -> None:
+    def _add_failure(self, turn: PendingMessage, reason: str) -> None:
         assert turn.answer is not None
         _log.warning(f"client {turn.client} failed: {reason}", extra={"kind": "failed"})
         failure = ClientFailed(
@@ -274,7 +278,7 @@ class Rounds:
         )
         self._folder.ledger.record_failure(failure)
 
-    def _add_dropout(self, turn: Turn) -> None:
+    def _add_dropout(self, turn: PendingMessage) -> None:
         dropout = Assignment(
             run=self._stamp(),
             assignment_id=assignment_id(self._folder.run_id, turn.number, turn.client),

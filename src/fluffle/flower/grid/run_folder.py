@@ -10,19 +10,19 @@ from contextlib import ExitStack, closing
 from dataclasses import replace
 from functools import cached_property
 
-from fluffle.aggregator.ledger.corruption_checks import blamed
-from fluffle.aggregator.ledger.disk import writing
+from fluffle.aggregator.ledger.corruption_checks import diagnose_damage
+from fluffle.aggregator.ledger.disk import explain_write_errors
 from fluffle.aggregator.ledger.experiment_record import write_record
 from fluffle.aggregator.ledger.provenance import is_led_by_app, stages_of, write_provenance
 from fluffle.aggregator.ledger.summary import SUMMARY
-from fluffle.aggregator.ledger.view import facts, opened, recorded
+from fluffle.aggregator.ledger.view import open_ledger, read_run_facts, read_run_meta
 from fluffle.aggregator.ledger.writer import Ledger
 from fluffle.aggregator.run_context import RunContext
 from fluffle.broker import Envelope
-from fluffle.flower.grid.journal import JOURNAL, Journal
+from fluffle.flower.grid.journal import JOURNAL, MessageJournal
 from fluffle.results.run_folders import locked
 from fluffle.schemas import RunStamp, UserError
-from fluffle.schemas.messages import order
+from fluffle.schemas.messages import model_order
 from fluffle.simulation.restart import start_over
 from fluffle.worker.engines import onednn
 
@@ -37,20 +37,20 @@ class RunFolder:
         self.run = run
         self._stack = stack
         #: The ledger's facts before this start. Empty if the folder has no run.
-        self.earlier = recorded(run.folder)
+        self.earlier = read_run_meta(run.folder)
         #: Whether this start has begun to change the run.
         self.is_changed = False
         self.is_virtual = run.clock == "virtual"
 
     @cached_property
-    def journal(self) -> Journal:
+    def journal(self) -> MessageJournal:
         """The stored answers."""
         if len(self.earlier_versions) > 1:
             _log.info(
                 f"The run in {self.run.folder} has reached round {len(self.earlier_versions) - 1}. "
                 "The ServerApp starts again, and gets the stored replies at once."
             )
-        journal = self._stack.enter_context(closing(Journal(self.run.folder)))
+        journal = self._stack.enter_context(closing(MessageJournal(self.run.folder)))
         if self.earlier.get("status") == "failed":  # the user may have removed the cause
             journal.forget_failures(after=int(self.earlier.get("turn", 0)))
         return journal
@@ -59,7 +59,7 @@ class RunFolder:
     def earlier_versions(self) -> list[str]:
         """The hashes of the versions that earlier starts have made."""
         ledger = self._ledger
-        with blamed(self.run.folder):
+        with diagnose_damage(self.run.folder):
             if ledger.check_continues(self.run):
                 _log.warning("The stored replies are from before the change of the app's code.")
             if "experiment" not in ledger.meta:
@@ -88,7 +88,7 @@ class RunFolder:
         """Returns a stamp that workers prefer to that of their broker's newest model."""
         ledger = self.ledger
         if newest is not None and newest.model() is not None:
-            started, epoch, *_ = order(newest.headers)
+            started, epoch, *_ = model_order(newest.headers)
             if newest.headers.get("run_id") == self.run_id:
                 ledger.lead(epoch_above=epoch)
             else:
@@ -121,7 +121,7 @@ class RunFolder:
         if self._has_no_result():
             start_over(replace(self.run, initial={}))  # the ServerApp has the first weights
             (self.run.folder / JOURNAL).unlink(missing_ok=True)
-        with blamed(self.run.folder):
+        with diagnose_damage(self.run.folder):
             ledger = Ledger(self.run.folder, durable=not self.is_virtual)
         return self._stack.enter_context(closing(ledger))
 
@@ -129,15 +129,15 @@ class RunFolder:
         """Returns whether the folder has an unfinished run in which no client has succeeded."""
         if self.earlier.get("status") in (None, "finished"):
             return False
-        with opened(self.run.folder) as ledger:
-            found = facts(ledger)
+        with open_ledger(self.run.folder) as ledger:
+            found = read_run_facts(ledger)
         return is_led_by_app(found.experiment) and not found.counted
 
     def _lead(self) -> None:
         run = replace(self.run, onednn=onednn.of_run())
         ledger = self._ledger
         self._store_experiment()
-        with writing(run.folder):
+        with explain_write_errors(run.folder):
             (run.folder / SUMMARY).unlink(missing_ok=True)
             write_provenance(run, stages_of(run.folder, ledger.meta), ledger.latest_version())
         ledger.lead()
@@ -147,5 +147,5 @@ class RunFolder:
         run = self.run
         started = int(time.time() * 1000)
         self._ledger.open_run(run.experiment, run.new_run_id(), started, run.clock, run.code)
-        with writing(run.folder):
+        with explain_write_errors(run.folder):
             write_record(run.folder, run.experiment)

@@ -10,28 +10,28 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from fluffle.aggregator.ledger.view import recorded
+from fluffle.aggregator.ledger.view import read_run_meta
 from fluffle.aggregator.run_context import RunContext
 from fluffle.api import Stopped
 from fluffle.base import global_random
 from fluffle.base.errors import describe
-from fluffle.base.signals import stopping
+from fluffle.base.signals import stop_on_signal
 from fluffle.base.sizes import MIB
 from fluffle.config.experiment_file import experiment_of
-from fluffle.flower.apps import load, naming
-from fluffle.flower.generators import importing
-from fluffle.flower.grid.broker_transport import OverBroker
+from fluffle.flower.apps import explain_app_errors, load
+from fluffle.flower.generators import seed_for_import
+from fluffle.flower.grid.broker_transport import BrokerTransport
 from fluffle.flower.grid.interface import Fatal, FluffleGrid
 from fluffle.flower.grid.journal import JOURNAL
-from fluffle.flower.grid.message_scheduler import Post
+from fluffle.flower.grid.message_scheduler import MessageScheduler
 from fluffle.flower.grid.rounds import Rounds
 from fluffle.flower.grid.run_folder import RunFolder
-from fluffle.flower.grid.strategy_observer import Watcher
-from fluffle.flower.grid.transports import Courier, InProcesses, InThisThread
-from fluffle.flower.grid.waiting import on_the_clock
+from fluffle.flower.grid.strategy_observer import StrategyObserver
+from fluffle.flower.grid.transports import InlineTransport, ProcessTransport, Transport
+from fluffle.flower.grid.waiting import use_grid_clock
 from fluffle.flower.nodes import server_context
-from fluffle.flower.run_options import Request
-from fluffle.flower.task_parameters import NAME, NO_MODEL, Sent
+from fluffle.flower.run_options import RunOptions
+from fluffle.flower.task_parameters import NAME, NO_MODEL, TaskParameters
 from fluffle.monitor.terminal_display import Display
 from fluffle.results.export import save_models
 from fluffle.results.run_folders import check_folder, read_summary, run_folder, save_summary
@@ -39,7 +39,7 @@ from fluffle.run_object import Run
 from fluffle.runner.peak_memory import MemoryWatch
 from fluffle.schemas import Experiment, UserError
 from fluffle.schemas.tables.aggregation import DEADLINE_S
-from fluffle.simulation.restart import settle
+from fluffle.simulation.restart import reconcile_stopped_runs
 
 _log = logging.getLogger(__name__)
 
@@ -47,7 +47,7 @@ _log = logging.getLogger(__name__)
 _KEPT_BYTES = 256 * MIB
 
 
-def run_on_grid(request: Request) -> Run:
+def run_on_grid(request: RunOptions) -> Run:
     """Run or resume the app with its own aggregation. Raises: UserError; Stopped after Ctrl-C."""
     experiment = _experiment_of(request)
     request.placement.check(experiment, request.clock)
@@ -66,16 +66,16 @@ def run_on_grid(request: Request) -> Run:
                 host = _Host(request, run, stack)
                 host.run()
         except KeyboardInterrupt:
-            if "experiment" not in recorded(path):
+            if "experiment" not in read_run_meta(path):
                 raise
             raise Stopped(Run(path)) from None
         host.save_results()
         return Run(path, code=request.app.folder)
 
 
-def _experiment_of(request: Request) -> Experiment:
+def _experiment_of(request: RunOptions) -> Experiment:
     app = request.app
-    sent = Sent(
+    sent = TaskParameters(
         app.clientapp,
         app.serverapp,
         request.run_config,
@@ -100,16 +100,16 @@ def _experiment_of(request: Request) -> Experiment:
 class _Host:
     """One start of a ServerApp."""
 
-    def __init__(self, request: Request, run: RunContext, stack: ExitStack) -> None:
+    def __init__(self, request: RunOptions, run: RunContext, stack: ExitStack) -> None:
         self._request = request
         self._stack = stack
         self._started = time.perf_counter()
         self._memory = stack.enter_context(closing(MemoryWatch()))
         self._folder = RunFolder(run, stack)
-        self._post = Post(self._folder, self._courier)
-        self._rounds = Rounds(self._folder, self._post, request.progress)
+        self._scheduler = MessageScheduler(self._folder, self._app_transport)
+        self._rounds = Rounds(self._folder, self._scheduler, request.progress)
         self._versions = request.number("experiment", "versions")
-        self._watcher = Watcher(self._rounds, self._folder, self._versions)
+        self._watcher = StrategyObserver(self._rounds, self._folder, self._versions)
 
     def run(self) -> None:
         """Run the ServerApp, and record how it has ended. Raises: UserError, KeyboardInterrupt."""
@@ -118,7 +118,7 @@ class _Host:
             _log.info(f"The run in {folder.run.folder} has finished. The ServerApp is not started.")
             return
         try:
-            with stopping(partial(signal.raise_signal, signal.SIGINT)):
+            with stop_on_signal(partial(signal.raise_signal, signal.SIGINT)):
                 self._serve()
         except UserError as error:
             cause = self._rounds.why_no_result
@@ -142,15 +142,15 @@ class _Host:
         run = self._folder.run
         if not self._folder.is_changed:
             return
-        if recorded(run.folder)["status"] == "finished":
-            settle(run.folder)
+        if read_run_meta(run.folder)["status"] == "finished":
+            reconcile_stopped_runs(run.folder)
         if self._rounds.model:
             save_models(run.folder, run.code)
         if self._folder.is_virtual:
             wall_s = time.perf_counter() - self._started
             summary = read_summary(run.folder, self._memory.peak_mb)
             slots = max(1, self._request.placement.workers)
-            save_summary(run.folder, summary, wall_s, self._post.busy_s / (wall_s * slots))
+            save_summary(run.folder, summary, wall_s, self._scheduler.busy_s / (wall_s * slots))
 
     def _has_nothing_to_do(self) -> bool:
         """Without the journal, a finished run would be trained again."""
@@ -162,28 +162,28 @@ class _Host:
     def _serve(self) -> None:
         app = self._request.app
         nodes = self._request.nodes
-        with importing(nodes.seed):
+        with seed_for_import(nodes.seed):
             server_app = load(app.folder, app.serverapp)
-        restore = global_random.saved()
+        restore = global_random.save_rng_states()
         nodes.app  # noqa: B018 an error in its import ends the run now
         restore()
-        grid = FluffleGrid(self._post, self._rounds, self._folder.run.experiment)
+        grid = FluffleGrid(self._scheduler, self._rounds, self._folder.run.experiment)
         try:
             with (
                 self._watcher.watching(),
-                on_the_clock(grid, [app.serverapp, app.clientapp]),
-                naming("ServerApp", app.folder),
+                use_grid_clock(grid, [app.serverapp, app.clientapp]),
+                explain_app_errors("ServerApp", app.folder),
             ):
                 server_app(grid, server_context(nodes.run_config))
         except Fatal as fatal:
             raise fatal.error from None
 
-    def _courier(self) -> Courier:
+    def _app_transport(self) -> Transport:
         placement = self._request.placement
         if not self._folder.is_virtual:
-            return OverBroker(self._folder, placement, self._stack)
+            return BrokerTransport(self._folder, placement, self._stack)
         if not placement.workers:
-            return InThisThread(self._request.nodes)
+            return InlineTransport(self._request.nodes)
         return self._stack.enter_context(
-            closing(InProcesses(self._request.nodes, placement.workers))
+            closing(ProcessTransport(self._request.nodes, placement.workers))
         )

@@ -16,7 +16,7 @@ from typing import Any
 
 import numpy as np
 
-from fluffle.flower.grid.interface import fatal
+from fluffle.flower.grid.interface import fatal_user_errors
 from fluffle.flower.grid.rounds import Rounds
 from fluffle.flower.grid.run_folder import RunFolder
 from fluffle.flower.internals import replace_member
@@ -25,14 +25,14 @@ from fluffle.flower.privacy import private_part
 from fluffle.flower.releases import ArrayRecord, OlderStrategy, Parameters, Server, Strategy
 from fluffle.schemas import Tensors, UserError
 from fluffle.schemas.tensors import DTYPES, dtype_name, is_float
-from fluffle.worker.tasks.named_arrays import tensor_name, travelling
+from fluffle.worker.tasks.named_arrays import arrays_to_tensors, tensor_name
 
 #: Calls a method of the app with these arguments, and returns its result.
 Watch = Callable[..., Any]
 _WATCHED = "__fluffle_watches__"
 
 
-class Watcher:
+class StrategyObserver:
     """Tells ``Rounds`` what the strategies of this process do."""
 
     def __init__(self, rounds: Rounds, folder: RunFolder, versions: int | None) -> None:
@@ -75,7 +75,7 @@ class Watcher:
             return method(*call.args, **call.kwargs)
         given["num_rounds"] = self._versions or given["num_rounds"]
         self.has_seen_loop = True
-        with fatal():
+        with fatal_user_errors():
             if "initial_arrays" in given:
                 self._rounds.begin(model_of(given["initial_arrays"]))
             self._folder.expect(self._rounds.version + given["num_rounds"])
@@ -98,7 +98,7 @@ class Watcher:
             return method(*args, **options)
         models = [one for one in (*args, *options.values()) if isinstance(one, _MODELS)]
         if before is not None and models:
-            with fatal():
+            with fatal_user_errors():
                 before(args[0], models[0])
         self._in_step = True
         try:
@@ -106,7 +106,7 @@ class Watcher:
         finally:
             self._in_step = False
         if after is not None:
-            with fatal():
+            with fatal_user_errors():
                 after(result)
         return result
 
@@ -147,7 +147,7 @@ def model_of(model: Any) -> Tensors:
         return {}
     arrays = {name: _array_in(data) for name, data in stored.items()}
     with suppress(UserError):
-        return travelling(arrays)
+        return arrays_to_tensors(arrays)
     # Fluffle's own strategies could not train this model, but the app's can.
     return {
         tensor_name("trainable" if is_float(array) else "non_trainable", name): array

@@ -1,4 +1,4 @@
-"""Couriers take messages to the ClientApp, and bring its answers. They know nothing of time."""
+"""Transports take messages to the ClientApp, and bring its answers. They know nothing of time."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from fluffle.worker.engines.device_choice import take_gpu
 
 
 @dataclass(frozen=True)
-class Errand:
+class ClientCall:
     """A message for one client."""
 
     turn: int
@@ -32,14 +32,14 @@ class Errand:
 
 
 @dataclass(frozen=True)
-class Answer:
+class ClientReply:
     """What a ClientApp has done with a message."""
 
     turn: int
     worker: str
     #: Empty if the ClientApp has failed.
     reply: Tensors
-    #: What the courier needs to let the client continue. None: the same as before.
+    #: What the transport needs to let the client continue. None: the same as before.
     state: Tensors | None = None
     #: Why the ClientApp has failed.
     failure: str = ""
@@ -49,60 +49,66 @@ class Answer:
     slept_s: float = 0.0
 
 
-class Courier(Protocol):
-    """Each client has at most one errand at a time."""
+class Transport(Protocol):
+    """Each client has at most one client call at a time."""
 
-    def begin(self, errand: Errand) -> None:
-        """Take on an errand. Returns at once."""
+    def begin(self, client_call: ClientCall) -> None:
+        """Take on a client call. Returns at once."""
 
-    def collect(self, timeout_s: float) -> Answer | None:
+    def collect(self, timeout_s: float) -> ClientReply | None:
         """Returns the next answer; None after ``timeout_s``."""
 
     def abandon(self, turn: int) -> None:
         """Bring no answer for this turn."""
 
 
-def carry_out(nodes: Nodes, errand: Errand) -> Answer:
+def call_client_app(nodes: Nodes, client_call: ClientCall) -> ClientReply:
     """Let the ClientApp of this process answer."""
     started = time.perf_counter()
     try:
-        reply, kept = nodes.answer(errand.message, errand.client, errand.state)
+        reply, kept = nodes.answer(client_call.message, client_call.client, client_call.state)
     except UserError as error:
-        return Answer(errand.turn, WORKER, {}, failure=str(error), slept_s=take_client_sleep())
-    state = None if _as_bytes(kept) == _as_bytes(errand.state) else kept
+        return ClientReply(
+            client_call.turn, WORKER, {}, failure=str(error), slept_s=take_client_sleep()
+        )
+    state = None if _as_bytes(kept) == _as_bytes(client_call.state) else kept
     seconds = time.perf_counter() - started
-    return Answer(errand.turn, WORKER, reply, state, seconds=seconds, slept_s=take_client_sleep())
+    return ClientReply(
+        client_call.turn, WORKER, reply, state, seconds=seconds, slept_s=take_client_sleep()
+    )
 
 
 def _as_bytes(state: Tensors) -> list[bytes]:
     return [array.tobytes() for array in state.values()]
 
 
-class InThisThread:
+class InlineTransport:
     """Runs the ClientApp in the ServerApp's thread, where Ctrl-C and a debugger reach it."""
 
     def __init__(self, nodes: Nodes) -> None:
         self._nodes = nodes
-        self._errands: deque[Errand] = deque()
+        self._client_calls: deque[ClientCall] = deque()
 
-    def begin(self, errand: Errand) -> None:
-        """See ``Courier``."""
-        self._errands.append(errand)
+    def begin(self, client_call: ClientCall) -> None:
+        """See ``Transport``."""
+        self._client_calls.append(client_call)
 
-    def collect(self, timeout_s: float) -> Answer | None:
-        """See ``Courier``. This call does the work, however long it takes."""
-        restore = global_random.saved()
+    def collect(self, timeout_s: float) -> ClientReply | None:
+        """See ``Transport``. This call does the work, however long it takes."""
+        restore = global_random.save_rng_states()
         try:
-            return carry_out(self._nodes, self._errands.popleft())
+            return call_client_app(self._nodes, self._client_calls.popleft())
         finally:
             restore()
 
     def abandon(self, turn: int) -> None:
-        """See ``Courier``."""
-        self._errands = deque(errand for errand in self._errands if errand.turn != turn)
+        """See ``Transport``."""
+        self._client_calls = deque(
+            client_call for client_call in self._client_calls if client_call.turn != turn
+        )
 
 
-class InProcesses:
+class ProcessTransport:
     """Runs the ClientApp in other processes of this machine. The states stay in this process, so a
     killed process loses nothing.
     """
@@ -110,14 +116,16 @@ class InProcesses:
     def __init__(self, nodes: Nodes, processes: int) -> None:
         self._nodes = replace(nodes)  # without the loaded app
         self._executor = make_executor(processes, set_up=[partial(_prepare, self._nodes)])
-        self._answers: dict[int, futures.Future[Answer]] = {}
+        self._answers: dict[int, futures.Future[ClientReply]] = {}
 
-    def begin(self, errand: Errand) -> None:
-        """See ``Courier``."""
-        self._answers[errand.turn] = self._executor.submit(carry_out, self._nodes, errand)
+    def begin(self, client_call: ClientCall) -> None:
+        """See ``Transport``."""
+        self._answers[client_call.turn] = self._executor.submit(
+            call_client_app, self._nodes, client_call
+        )
 
-    def collect(self, timeout_s: float) -> Answer | None:
-        """See ``Courier``. The answers come in the order of their errands."""
+    def collect(self, timeout_s: float) -> ClientReply | None:
+        """See ``Transport``. The answers come in the order of their client calls."""
         turn, answer = next(iter(self._answers.items()))
         if not futures.wait([answer], timeout_s).done:
             return None
@@ -125,7 +133,7 @@ class InProcesses:
         return answer.result()
 
     def abandon(self, turn: int) -> None:
-        """See ``Courier``."""
+        """See ``Transport``."""
         self._answers.pop(turn).cancel()
 
     def close(self) -> None:

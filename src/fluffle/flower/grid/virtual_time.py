@@ -12,7 +12,7 @@ from contextlib import ExitStack
 from functools import partial
 from typing import Any
 
-from fluffle.flower.generators import is_alone
+from fluffle.flower.generators import holds_rng
 from fluffle.flower.internals import replace_member
 
 _READINGS = ("time", "monotonic", "perf_counter")
@@ -46,14 +46,14 @@ class VirtualTime:
 
     def sleep(self, seconds: float) -> None:
         """As ``time.sleep``."""
-        if is_alone():
+        if holds_rng():
             _sleeps.append(seconds + _TICK_S)  # a sleep as long as the time-out is too long
             self._clients_slept_s += seconds
         else:
             self._sleep(seconds)
 
     def _read(self, real: Callable[[], float], start: float) -> float:
-        if is_alone():
+        if holds_rng():
             return real() + self._clients_slept_s
         self._ticks += 1
         return start + self._now() + self._ticks * _TICK_S

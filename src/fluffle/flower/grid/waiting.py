@@ -18,16 +18,16 @@ _LOOKS = 100
 
 
 @contextmanager
-def on_the_clock(grid: FluffleGrid, places: Collection[str]) -> Iterator[None]:
+def use_grid_clock(grid: FluffleGrid, places: Collection[str]) -> Iterator[None]:
     """Inside this context, Flower and the app wait on the grid. places: as for ``put_into``."""
 
     def wait_for(manager: Any, num_clients: int, timeout: float | None = None) -> bool:
-        began = grid.post.now()
+        began = grid.scheduler.now()
         manager.all()  # registers the nodes that are there
         while len(manager.clients) < num_clients:
             if timeout is None:
                 grid.wait_for_another_node()
-            elif grid.post.now() < began + timeout:
+            elif grid.scheduler.now() < began + timeout:
                 grid.sleep(timeout / _LOOKS)
             else:
                 return False
@@ -41,8 +41,8 @@ def on_the_clock(grid: FluffleGrid, places: Collection[str]) -> Iterator[None]:
             (strategy_utils, "sleep", lambda seconds: grid.wait_for_another_node()),
         ):
             replace_member(stack, owner, name, ours)
-        if grid.post.is_virtual:
-            virtual = VirtualTime(grid.post.now, grid.sleep)
+        if grid.scheduler.is_virtual:
+            virtual = VirtualTime(grid.scheduler.now, grid.sleep)
             virtual.put_into(places, stack)
             grid.unix_time = virtual.time
         yield

@@ -1,7 +1,8 @@
 """What a ServerApp has started: a strategy with its first arrays, rounds and configurations.
 
-``Records`` is for apps that call ``strategy.start(…)``, and ``Components`` for older apps with a
-``server_fn``. The strategy's own code configures each round and evaluates; Fluffle aggregates.
+``MessageApiStrategy`` is for apps that call ``strategy.start(…)``, and ``LegacyStrategy`` for older
+apps with a ``server_fn``. The strategy's own code configures each round and evaluates; Fluffle
+aggregates.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ from fluffle.flower.releases import (
     parameters_to_ndarrays,
 )
 from fluffle.flower.releases import recorddict_compat as legacy
-from fluffle.flower.replaced.messages import Arrays, Format, ask, record_of
+from fluffle.flower.replaced.messages import Arrays, RecordKeys, call_client, record_of
 from fluffle.schemas import UserError
 
 #: Sends a message to the ClientApp of this client, and returns its reply.
@@ -32,7 +33,7 @@ Ask = Callable[[Any, str], Any]
 Metrics = Mapping[str, Any] | None
 
 
-class Started(ABC):
+class CapturedStrategy(ABC):
     """The strategy that a ServerApp has started."""
 
     #: The strategy as the app has made it, and without Flower's wrapper for privacy.
@@ -41,7 +42,7 @@ class Started(ABC):
     rounds: int
     #: How long a round may take, in seconds. Default: as in Flower's newer interface.
     timeout_s: float = 3600.0
-    format: Format
+    format: RecordKeys
     #: The strategy's method that configures a training, and the others that Fluffle calls.
     configures: str
     called: Sequence[str]
@@ -139,7 +140,7 @@ class ListOfNodes:
         )
 
 
-class Records(Started):
+class MessageApiStrategy(CapturedStrategy):
     """A strategy of Flower's newer API. A ServerApp has started it with ``strategy.start(…)``."""
 
     configures = "configure_train"
@@ -171,10 +172,12 @@ class Records(Started):
         self._evaluate = evaluate_config if evaluate_config is not None else ConfigRecord()
         self._evaluate_fn = evaluate_fn
         names = ("arrayrecord_key", "configrecord_key", "weighted_by_key")
-        self.format = Format(False, *(getattr(strategy, n) for n in names if hasattr(strategy, n)))
+        self.format = RecordKeys(
+            False, *(getattr(strategy, n) for n in names if hasattr(strategy, n))
+        )
 
     def initial(self, nodes: Nodes) -> Arrays:
-        """See ``Started``."""
+        """See ``CapturedStrategy``."""
         return {name: array.numpy() for name, array in self._initial.items()}
 
     def _configs(self, number: int) -> list[dict[str, Any]]:
@@ -199,10 +202,10 @@ class Records(Started):
         return of_server, of_clients
 
 
-class Components(Started):
+class LegacyStrategy(CapturedStrategy):
     """A strategy of Flower's older API, from the ``ServerAppComponents`` of a ``server_fn``."""
 
-    format = Format(older=True)
+    format = RecordKeys(older=True)
     configures = "configure_fit"
     called = ("initialize_parameters", "evaluate", "configure_evaluate", "aggregate_evaluate")
     sizes = ("fraction_fit", "min_fit_clients", "min_available_clients")
@@ -236,7 +239,7 @@ class Components(Started):
         if self._initial is None:
             content = legacy.getparametersins_to_recorddict(GetParametersIns({}))
             asked = Message(content, dst_node_id=node_of("0"), message_type="get_parameters")
-            reply = ask(nodes, asked, "0")
+            reply = call_client(nodes, asked, "0")
             if reply.has_error():
                 raise UserError(f"the client has no initial parameters: {reply.error.reason}")
             found = legacy.recorddict_to_getparametersres(reply.content, keep_input=True)

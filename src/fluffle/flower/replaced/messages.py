@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from fluffle.flower.metrics import flat
+from fluffle.flower.metrics import flatten_metrics
 from fluffle.flower.nodes import Nodes, node_of
 from fluffle.flower.releases import (
     Array,
@@ -25,9 +25,9 @@ from fluffle.flower.releases import (
     Message,
     RecordDict,
     ndarrays_to_parameters,
-    packed,
+    pack_records,
     parameters_to_ndarrays,
-    unpacked,
+    unpack_records,
 )
 from fluffle.flower.releases import recorddict_compat as legacy
 from fluffle.schemas import UserError
@@ -41,7 +41,7 @@ _CONFIG = "flower/config"
 
 
 @dataclass(frozen=True)
-class Format:
+class RecordKeys:
     """The names that the app's strategy has chosen for the parts of a message."""
 
     #: Whether the app has a ``client_fn``.
@@ -57,7 +57,7 @@ def record_of(arrays: Arrays) -> Any:
     return ArrayRecord({name: Array(np.asarray(array)) for name, array in arrays.items()})
 
 
-def to_train(form: Format, arrays: Arrays, config: Mapping[str, Any], client: str) -> Any:
+def train_message(form: RecordKeys, arrays: Arrays, config: Mapping[str, Any], client: str) -> Any:
     """Returns the message that asks a client to train."""
     if form.older:
         instruction = FitIns(ndarrays_to_parameters([*arrays.values()]), dict(config))
@@ -77,7 +77,7 @@ class TrainingReply(NamedTuple):
     metrics: dict[str, float]
 
 
-def trained(form: Format, reply: Any, names: list[str]) -> TrainingReply:
+def parse_train_reply(form: RecordKeys, reply: Any, names: list[str]) -> TrainingReply:
     """Returns the parts of a client's reply.
 
     Raises: UserError if the reply contains an error, or if one of these parts is missing.
@@ -89,7 +89,7 @@ def trained(form: Format, reply: Any, names: list[str]) -> TrainingReply:
         if result.status.code.value:
             raise UserError(f"the client returned {result.status.message or result.status.code}")
         arrays = dict(zip(names, parameters_to_ndarrays(result.parameters), strict=False))
-        return TrainingReply(arrays, int(result.num_examples), flat(result.metrics))
+        return TrainingReply(arrays, int(result.num_examples), flatten_metrics(result.metrics))
     array_records = list(reply.content.array_records.values())
     metric_records = list(reply.content.metric_records.values())
     if len(array_records) != 1 or len(metric_records) != 1:
@@ -106,10 +106,10 @@ def trained(form: Format, reply: Any, names: list[str]) -> TrainingReply:
     if weight != int(weight):
         raise UserError(f"the ClientApp returned {form.weight} = {weight}, not a whole number")
     arrays = {name: array.numpy() for name, array in array_records[0].items()}
-    return TrainingReply(arrays, int(weight), flat(metrics))
+    return TrainingReply(arrays, int(weight), flatten_metrics(metrics))
 
 
-def ask(nodes: Nodes, message: Any, client: str, state: Arrays | None = None) -> Any:
+def call_client(nodes: Nodes, message: Any, client: str, state: Arrays | None = None) -> Any:
     """Returns the client's reply. As in Flower, an error of the app becomes a reply.
 
     state: what the client has kept. What it changes is lost.
@@ -123,7 +123,7 @@ def ask(nodes: Nodes, message: Any, client: str, state: Arrays | None = None) ->
 
 def config_as_extras(config: Mapping[str, Any]) -> dict[str, Any]:
     """Returns the extras that take a configuration to a worker."""
-    data = packed(RecordDict({_CONFIG: ConfigRecord(dict(config))}))
+    data = pack_records(RecordDict({_CONFIG: ConfigRecord(dict(config))}))
     return {_CONFIG: np.frombuffer(data, np.uint8)}
 
 
@@ -131,4 +131,4 @@ def config_in(extras: Arrays) -> dict[str, Any]:
     """Reverses ``config_as_extras``. Raises: UserError if there are other extras."""
     if others := sorted(extras.keys() - {_CONFIG}):
         raise UserError(f"the strategy sends {others[0]}, but a ClientApp cannot receive extras")
-    return dict(unpacked(extras[_CONFIG].tobytes())[_CONFIG])
+    return dict(unpack_records(extras[_CONFIG].tobytes())[_CONFIG])

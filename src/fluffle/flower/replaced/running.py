@@ -10,36 +10,36 @@ from typing import Any
 
 from fluffle.aggregator.ledger.facts.history import history
 from fluffle.aggregator.ledger.reader import LedgerReader
-from fluffle.aggregator.ledger.view import opened, updates
+from fluffle.aggregator.ledger.view import open_ledger, updates
 from fluffle.aggregator.run_context import RunContext
 from fluffle.api import Stopped
 from fluffle.config.experiment_file import experiment_of
-from fluffle.flower.apps import naming, table_at
+from fluffle.flower.apps import explain_app_errors, table_at
 from fluffle.flower.earlier import stored_configs
 from fluffle.flower.generators import repeatable_noise
-from fluffle.flower.metrics import by_place, nested
+from fluffle.flower.metrics import split_metrics, unflatten_metrics
 from fluffle.flower.privacy import check_client, check_strategy
 from fluffle.flower.releases import MetricRecord, RecordDict, Result
-from fluffle.flower.replaced.captured_strategy import Records, Started
+from fluffle.flower.replaced.captured_strategy import CapturedStrategy, MessageApiStrategy
 from fluffle.flower.replaced.messages import config_as_extras, record_of
 from fluffle.flower.replaced.server_app import serve
 from fluffle.flower.replaced.strategies import announce, tables
-from fluffle.flower.run_options import Request
-from fluffle.flower.task_parameters import NAME, Sent
+from fluffle.flower.run_options import RunOptions
+from fluffle.flower.task_parameters import NAME, TaskParameters
 from fluffle.monitor.terminal_display import Display
 from fluffle.results.run_folders import run_folder
 from fluffle.run_object import Run
 from fluffle.runner.launch import launch
 from fluffle.schemas import Experiment, Tensors, UserError
 from fluffle.schemas.tensors import dtype_name
-from fluffle.worker.tasks.named_arrays import own_arrays, travelling
+from fluffle.worker.tasks.named_arrays import arrays_to_tensors, own_arrays
 from fluffle.worker.tasks.registry import data_at
 
 #: What a client's reply leaves in the ledger.
 _REPLY = ("version", "disposition", "examples", "metrics")
 
 
-def run_replaced(request: Request, why: str, earlier: Experiment | None) -> Run:
+def run_replaced(request: RunOptions, why: str, earlier: Experiment | None) -> Run:
     """Run a Flower app with Fluffle's aggregation. After each run, the ServerApp receives the
     result and continues. Returns the last run, because an app can start several.
 
@@ -48,7 +48,7 @@ def run_replaced(request: Request, why: str, earlier: Experiment | None) -> Run:
     """
     runs: list[Run] = []
 
-    def on_start(started: Started) -> Any:
+    def on_start(started: CapturedStrategy) -> Any:
         if runs and request.out is not None:
             raise UserError(
                 "The ServerApp starts a second run, but --out names the folder of only one run. "
@@ -70,17 +70,24 @@ def run_replaced(request: Request, why: str, earlier: Experiment | None) -> Run:
         document["task"]["parameters"] = sent.to_parameters()
         experiment = experiment_of(document, Path(), "settings")
         announce(started, experiment.aggregation.strategy, why)
-        runs.append(_launch(request, experiment, travelling(first), started, sent))
-        return result_of(runs[-1], started, [*first]) if isinstance(started, Records) else None
+        runs.append(_launch(request, experiment, arrays_to_tensors(first), started, sent))
+        return (
+            result_of(runs[-1], started, [*first])
+            if isinstance(started, MessageApiStrategy)
+            else None
+        )
 
     serve(request.app.serverapp, request.nodes, on_start)
     return runs[-1]
 
 
 def _sent(
-    request: Request, started: Started, first: Mapping[str, Any], earlier: Experiment | None
-) -> Sent:
-    return Sent(
+    request: RunOptions,
+    started: CapturedStrategy,
+    first: Mapping[str, Any],
+    earlier: Experiment | None,
+) -> TaskParameters:
+    return TaskParameters(
         request.app.clientapp,
         request.app.serverapp,
         request.run_config,
@@ -92,14 +99,18 @@ def _sent(
 
 
 def _launch(
-    request: Request, experiment: Experiment, initial: Tensors, started: Started, sent: Sent
+    request: RunOptions,
+    experiment: Experiment,
+    initial: Tensors,
+    started: CapturedStrategy,
+    sent: TaskParameters,
 ) -> Run:
     """Only this process runs the ServerApp. So it evaluates, and it tells workers the
     configuration with each turn.
     """
 
     def extras(version: int) -> Tensors:
-        with naming("ServerApp", request.app.folder):
+        with explain_app_errors("ServerApp", request.app.folder):
             return config_as_extras(started.config(version + 1))
 
     is_virtual = request.clock == "virtual"
@@ -133,19 +144,21 @@ def _launch(
     return made
 
 
-def result_of(run: Run, started: Started, names: list[str]) -> Any:
+def result_of(run: Run, started: CapturedStrategy, names: list[str]) -> Any:
     """Returns what ``strategy.start`` returns: the last arrays, and the metrics of each round."""
     weights = own_arrays(run.weights())
     result = Result()
     result.arrays = record_of({name: weights[name] for name in names})
-    with opened(run.folder) as ledger:
+    with open_ledger(run.folder) as ledger:
         for row in history(ledger):
             metrics = {k.removeprefix("train_"): v for k, v in row.items() if k[:6] == "train_"}
             if metrics:
-                result.train_metrics_clientapp[row["version"]] = MetricRecord(nested(metrics))
-        result.train_metrics_clientapp |= _as_the_app_says(ledger, started)
+                result.train_metrics_clientapp[row["version"]] = MetricRecord(
+                    unflatten_metrics(metrics)
+                )
+        result.train_metrics_clientapp |= _app_train_metrics(ledger, started)
         for version, text, *_ in ledger.evaluations():
-            stored = map(nested, by_place(json.loads(text)))  # without long lists
+            stored = map(unflatten_metrics, split_metrics(json.loads(text)))  # without long lists
             server, clients = started.measured.get(version) or stored
             if server:
                 result.evaluate_metrics_serverapp[version] = MetricRecord(dict(server))
@@ -154,7 +167,7 @@ def result_of(run: Run, started: Started, names: list[str]) -> Any:
     return result
 
 
-def _as_the_app_says(ledger: LedgerReader, started: Started) -> dict[int, Any]:
+def _app_train_metrics(ledger: LedgerReader, started: CapturedStrategy) -> dict[int, Any]:
     """Returns the clients' training metrics by version, if the app has its own function for them.
     The run's history already contains what Flower's own function would return.
     """
@@ -165,6 +178,6 @@ def _as_the_app_says(ledger: LedgerReader, started: Started) -> dict[int, Any]:
     weight = started.format.weight
     for version, outcome, examples, text in updates(ledger, _REPLY):
         if outcome == "counted" and (metrics := json.loads(text)):
-            reply = MetricRecord({weight: examples, **nested(metrics)})
+            reply = MetricRecord({weight: examples, **unflatten_metrics(metrics)})
             replies.setdefault(version, []).append(RecordDict({"metrics": reply}))
     return {version: combine(contents, weight) for version, contents in replies.items()}

@@ -7,24 +7,29 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Any
 
-from fluffle.flower.apps import load, naming
-from fluffle.flower.generators import alone
+from fluffle.flower.apps import explain_app_errors, load
+from fluffle.flower.generators import exclusive_rng
 from fluffle.flower.internals import replace_member
 from fluffle.flower.nodes import Nodes, server_context
 from fluffle.flower.privacy import SECURE_AGGREGATION, is_secure_workflow
 from fluffle.flower.releases import DefaultWorkflow, FedAvg, Strategy
-from fluffle.flower.replaced.captured_strategy import Components, ListOfNodes, Records, Started
+from fluffle.flower.replaced.captured_strategy import (
+    CapturedStrategy,
+    LegacyStrategy,
+    ListOfNodes,
+    MessageApiStrategy,
+)
 from fluffle.schemas import UserError
 
 #: What the ServerApp of this process has started.
-_current: Started | None = None
+_current: CapturedStrategy | None = None
 
 
 class _Reached(BaseException):
     """Ends a ServerApp that has started its strategy. ``except Exception`` does not catch this."""
 
 
-def serve(serverapp: str, nodes: Nodes, on_start: Callable[[Started], Any]) -> None:
+def serve(serverapp: str, nodes: Nodes, on_start: Callable[[CapturedStrategy], Any]) -> None:
     """Run a ServerApp. Its call of ``strategy.start`` returns the result of ``on_start``.
 
     Raises: UserError if the ServerApp never starts a strategy. Errors of the app are raised too.
@@ -35,7 +40,7 @@ def serve(serverapp: str, nodes: Nodes, on_start: Callable[[Started], Any]) -> N
         "The ServerApp has ended without calling strategy.start(…), so there was nothing to replace"
     )
 
-    def begin(started: Started) -> Any:
+    def begin(started: CapturedStrategy) -> Any:
         nonlocal failure
         global _current
         _current = started
@@ -49,9 +54,9 @@ def serve(serverapp: str, nodes: Nodes, on_start: Callable[[Started], Any]) -> N
 
     grid = ListOfNodes(nodes.count)
     try:
-        with alone(nodes.seed):
+        with exclusive_rng(nodes.seed):
             pass  # so that the first arrays are the same each time
-        with _intercepted(app, grid, begin), naming("ServerApp", nodes.folder):
+        with _intercepted(app, grid, begin), explain_app_errors("ServerApp", nodes.folder):
             app(grid, server_context(nodes.run_config))
     finally:
         _current = None
@@ -59,7 +64,7 @@ def serve(serverapp: str, nodes: Nodes, on_start: Callable[[Started], Any]) -> N
         raise failure
 
 
-def started_here(serverapp: str, nodes: Nodes) -> Started:
+def started_strategy(serverapp: str, nodes: Nodes) -> CapturedStrategy:
     """Returns the strategy that this process's ServerApp has started.
 
     If necessary, as in an evaluator, the ServerApp first runs up to ``strategy.start``.
@@ -67,9 +72,9 @@ def started_here(serverapp: str, nodes: Nodes) -> Started:
     global _current
     if _current is not None:
         return _current
-    found: list[Started] = []
+    found: list[CapturedStrategy] = []
 
-    def stop(started: Started) -> Any:
+    def stop(started: CapturedStrategy) -> Any:
         found.append(started)
         raise _Reached
 
@@ -81,14 +86,18 @@ def started_here(serverapp: str, nodes: Nodes) -> Started:
 
 
 @contextmanager
-def _intercepted(app: Any, grid: ListOfNodes, begin: Callable[[Started], Any]) -> Iterator[None]:
+def _intercepted(
+    app: Any, grid: ListOfNodes, begin: Callable[[CapturedStrategy], Any]
+) -> Iterator[None]:
     """Inside this context, the ServerApp calls ``begin`` instead of Flower's training loop."""
 
     def start(strategy: Any, *args: Any, **options: Any) -> Any:
-        return begin(Records(strategy, *args, **options))
+        return begin(MessageApiStrategy(strategy, *args, **options))
 
     def start_grid(*, server: Any, config: Any, strategy: Any, **more: Any) -> None:
-        begin(Components(server, strategy or FedAvg(), grid, config, more.get("client_manager")))
+        begin(
+            LegacyStrategy(server, strategy or FedAvg(), grid, config, more.get("client_manager"))
+        )
 
     def run_workflow(workflow: Any, *_: Any, **__: Any) -> None:
         # A workflow starts a thread, which would keep the process alive after a later refusal.
@@ -103,13 +112,13 @@ def _intercepted(app: Any, grid: ListOfNodes, begin: Callable[[Started], Any]) -
     with ExitStack() as stack:
         replace_member(stack, flower, "start_grid", start_grid)
         replace_member(stack, DefaultWorkflow, "__call__", run_workflow)
-        for kind in (Strategy, *_below(Strategy)):
+        for kind in (Strategy, *_all_subclasses(Strategy)):
             if "start" in vars(kind):
                 replace_member(stack, kind, "start", start)
         yield
 
 
-def _below(kind: Any) -> Iterator[Any]:
+def _all_subclasses(kind: Any) -> Iterator[Any]:
     for one in kind.__subclasses__():
         yield one
-        yield from _below(one)
+        yield from _all_subclasses(one)

@@ -12,7 +12,7 @@ from itertools import takewhile
 from typing import Any
 
 from fluffle.flower.apps import table_at
-from fluffle.flower.replaced.captured_strategy import Started
+from fluffle.flower.replaced.captured_strategy import CapturedStrategy
 from fluffle.schemas import UserError
 
 _log = logging.getLogger(__name__)
@@ -62,7 +62,9 @@ NAMED = "aggregation.strategy"
 _LOST = "If this code clips updates or adds noise, the run has no such protection."
 
 
-def tables(started: Started, clients: int, asked: Mapping[str, Any], why: str) -> dict[str, Any]:
+def tables(
+    started: CapturedStrategy, clients: int, asked: Mapping[str, Any], why: str
+) -> dict[str, Any]:
     """Returns the tables ``aggregation``, ``participation`` and ``evaluation`` for this strategy.
 
     asked: the user's own tables. A strategy in these tables replaces the app's strategy. why: as
@@ -77,7 +79,7 @@ def tables(started: Started, clients: int, asked: Mapping[str, Any], why: str) -
             f"{clients}. Add --set task.clients={least}, or change the app's min_… values."
         )
     name = table_at(asked, "aggregation").get("strategy")
-    aggregation = {"strategy": name} if name else _same(started, why)
+    aggregation = {"strategy": name} if name else _equivalent_settings(started, why)
     mode = table_at(asked, "participation").get("mode")
     if mode is None:
         mode = "concurrent" if name in _ASYNCHRONOUS else "cohort"
@@ -94,7 +96,7 @@ def tables(started: Started, clients: int, asked: Mapping[str, Any], why: str) -
     }
 
 
-def _same(started: Started, why: str) -> dict[str, Any]:
+def _equivalent_settings(started: CapturedStrategy, why: str) -> dict[str, Any]:
     """Returns the keys that choose Fluffle's version of the app's strategy."""
     needs = f"{why} needs Fluffle's aggregation"
     replace = (
@@ -118,7 +120,7 @@ def _same(started: Started, why: str) -> dict[str, Any]:
     return found
 
 
-def _not_called(started: Started) -> list[str]:
+def _not_called(started: CapturedStrategy) -> list[str]:
     """Returns the methods that the app defines and Fluffle does not call."""
     return [
         f"{name}.{method}"
@@ -135,7 +137,7 @@ def _defined_by(owner: Any, method: str) -> str | None:
     return next((kind.__name__ for kind in _own(owner) if method in vars(kind)), None)
 
 
-def announce(started: Started, ours: str, why: str) -> None:
+def announce(started: CapturedStrategy, ours: str, why: str) -> None:
     """Say which of the app's methods the run calls. why: what needs Fluffle's aggregation."""
     line = f"Fluffle's {ours} replaces the aggregation of {type(started.strategy).__name__}"
     if why != NAMED:

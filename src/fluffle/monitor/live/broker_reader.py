@@ -18,13 +18,13 @@ from pika.spec import Basic, BasicProperties
 from fluffle.broker import AccessRefused
 from fluffle.broker.admin.permissions import WATCHED
 from fluffle.broker.admin.session import Session, open_session
-from fluffle.broker.rabbitmq.amqp.broker_url import alternatives, parameters_of
-from fluffle.broker.rabbitmq.amqp.oauth_token import is_over
+from fluffle.broker.rabbitmq.amqp.broker_url import parameters_of, split_cluster_url
+from fluffle.broker.rabbitmq.amqp.oauth_token import is_expiry_error
 from fluffle.broker.rabbitmq.amqp.pika_internals import server_properties
 from fluffle.broker.topology import Topology
-from fluffle.monitor.live.run_snapshot import curves_of, for_page
+from fluffle.monitor.live.run_snapshot import curves_of, status_for_page
 from fluffle.schemas import UserError
-from fluffle.schemas.wire.run_status import RunStatus, glimpse_of
+from fluffle.schemas.wire.run_status import RunStatus, parse_run_status
 
 #: The time between two looks at the queues, and between two attempts to connect.
 _LOOK_S = 2.0
@@ -39,7 +39,7 @@ _OLD_S = 2.0
 _MAX_POINTS = 10_000
 
 
-class Onlooker:
+class BrokerReader:
     """Reads one federation's state in its own thread. Any thread may call ``look``."""
 
     def __init__(self, url: str, federation: str = "fluffle") -> None:
@@ -48,14 +48,14 @@ class Onlooker:
         #: The federation's name on the page.
         self.label = f"federation {federation}"
         self._url = url
-        for one in alternatives(url):
+        for one in split_cluster_url(url):
             parameters_of(one)
         self._lock = threading.Lock()
         self._stop = threading.Event()
         self._broker: dict[str, Any] = {"state": "connecting", "why": "", "version": "", "user": ""}
         self._depths: dict[str, dict[str, int]] = {}
         self._unseen: dict[str, str] = {}
-        self._glimpse: RunStatus | None = None
+        self._snapshot: RunStatus | None = None
         self._heard_at = 0.0
         self._points: dict[int, tuple[float, dict[str, Any]]] = {}
         self._thread = threading.Thread(target=self._follow, name="onlooker", daemon=True)
@@ -72,7 +72,7 @@ class Onlooker:
     def look(self) -> dict[str, Any]:
         """Returns the federation's last state, in the form for the page."""
         with self._lock:
-            live = self._glimpse
+            live = self._snapshot
             found: dict[str, Any] = {
                 "kind": "federation",
                 "label": self.label,
@@ -89,7 +89,7 @@ class Onlooker:
             }
             if live is not None:
                 found |= {
-                    "live": for_page(live, shift_s=self._heard_at - live.at),
+                    "live": status_for_page(live, shift_s=self._heard_at - live.at),
                     "status": live.ended or "running",
                     "version": live.version,
                     "of_versions": live.of_versions,
@@ -118,22 +118,22 @@ class Onlooker:
                 with open_session(self._url, self._names, "onlooker") as session:
                     self._watch(session)
             except AccessRefused as error:
-                self._say("refused", str(error))
+                self._set_broker_state("refused", str(error))
                 pause = _REFUSED_S
             except UserError as error:
-                self._say("away", str(error))
+                self._set_broker_state("away", str(error))
             self._stop.wait(pause)
 
     def _watch(self, session: Session) -> None:
         properties = server_properties(session.connection)
-        self._say("there", "", str(properties.get("version", "?")), session.user)
+        self._set_broker_state("there", "", str(properties.get("version", "?")), session.user)
         reads = self._subscribe(session)
         over = False  # if True, the loop reconnects with the newest token
         while not self._stop.is_set() and not over:
             for name in WATCHED:
                 why = session.ask(partial(self._count, name))
-                over = over or is_over(why)
-                self._see(name, why)
+                over = over or is_expiry_error(why)
+                self._record_access(name, why)
             if not reads.is_open:
                 reads = self._subscribe(session)
             until = time.monotonic() + _LOOK_S
@@ -157,7 +157,7 @@ class Onlooker:
             channel: BlockingChannel, method: Basic.Deliver, _: BasicProperties, body: bytes
         ) -> None:
             channel.basic_ack(method.delivery_tag)
-            self._show(glimpse_of(body), time.monotonic() - began > _OLD_S)
+            self._show(parse_run_status(body), time.monotonic() - began > _OLD_S)
 
         board = self._names.status.name
         try:
@@ -165,28 +165,28 @@ class Onlooker:
             channel.basic_qos(prefetch_count=100)
             channel.basic_consume(board, on_message, arguments={"x-stream-offset": "first"})
         except ChannelClosedByBroker as error:
-            self._see("status", str(error.reply_text))
+            self._record_access("status", str(error.reply_text))
         else:
-            self._see("status", None)
+            self._record_access("status", None)
         return channel
 
-    def _show(self, glimpse: RunStatus | None, is_new: bool) -> None:
-        if glimpse is None:
+    def _show(self, snapshot: RunStatus | None, is_new: bool) -> None:
+        if snapshot is None:
             return
         with self._lock:
-            if self._glimpse is not None and glimpse.run_id != self._glimpse.run_id:
+            if self._snapshot is not None and snapshot.run_id != self._snapshot.run_id:
                 self._points.clear()
-            self._glimpse = glimpse
-            self._heard_at = time.time() if is_new else min(glimpse.at, time.time())
-            version = glimpse.evaluated_version
+            self._snapshot = snapshot
+            self._heard_at = time.time() if is_new else min(snapshot.at, time.time())
+            version = snapshot.evaluated_version
             if version is not None:
                 if len(self._points) >= _MAX_POINTS:
                     self._points = dict([*self._points.items()][::2])
                 # The last version is evaluated again, on test examples.
-                first, _ = self._points.get(version, (glimpse.elapsed_s, {}))
-                self._points[version] = first, dict(glimpse.metrics)
+                first, _ = self._points.get(version, (snapshot.elapsed_s, {}))
+                self._points[version] = first, dict(snapshot.metrics)
 
-    def _see(self, name: str, refusal: str | None) -> None:
+    def _record_access(self, name: str, refusal: str | None) -> None:
         with self._lock:
             if refusal is None:
                 self._unseen.pop(name, None)
@@ -194,7 +194,7 @@ class Onlooker:
                 self._depths.pop(name, None)
                 self._unseen[name] = refusal
 
-    def _say(self, state: str, why: str, version: str = "", user: str = "") -> None:
+    def _set_broker_state(self, state: str, why: str, version: str = "", user: str = "") -> None:
         with self._lock:
             self._broker = {"state": state, "why": why, "version": version, "user": user}
             if state != "there":

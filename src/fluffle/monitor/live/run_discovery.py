@@ -13,7 +13,7 @@ from fluffle.aggregator.ledger.reader import LEDGER
 from fluffle.monitor.live.run_snapshot import RunReading
 
 if TYPE_CHECKING:
-    from fluffle.monitor.live.broker_reader import Onlooker
+    from fluffle.monitor.live.broker_reader import BrokerReader
 
 #: The maximum number of runs in the list. The runs that changed last come first.
 MAX_RUNS = 100
@@ -23,10 +23,10 @@ _FRESH_S = 0.5
 _BRIEF = ("label", "name", "status", "version", "of_versions")
 
 
-class Runs:
+class RunDiscovery:
     """Finds run folders, also in folders that contain runs (a sweep, or ``runs/``). Thread-safe."""
 
-    def __init__(self, folders: Sequence[Path], federations: Sequence[Onlooker] = ()) -> None:
+    def __init__(self, folders: Sequence[Path], federations: Sequence[BrokerReader] = ()) -> None:
         """federations: the page also shows these federations, which are on a broker."""
         self._folders = list(folders)
         self._federations = list(federations)

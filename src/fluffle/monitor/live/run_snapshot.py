@@ -17,12 +17,12 @@ from typing import Any
 
 from fluffle.aggregator.ledger import view
 from fluffle.aggregator.ledger.corruption_checks import STUMBLES
-from fluffle.aggregator.ledger.experiment_record import trained_on
+from fluffle.aggregator.ledger.experiment_record import training_devices
 from fluffle.aggregator.ledger.facts.sites import Site, results_since
 from fluffle.aggregator.ledger.facts.totals import UpdateSums
 from fluffle.aggregator.ledger.reader import LEDGER, LedgerReader, NoRun
 from fluffle.base.errors import describe
-from fluffle.config.differences import shortened
+from fluffle.config.differences import truncate
 from fluffle.monitor.live.timeline import timeline_of
 from fluffle.monitor.stall_diagnosis import why_it_waits
 from fluffle.monitor.throughput import ends_by_time, expected_end
@@ -31,7 +31,7 @@ from fluffle.schemas.messages import VALIDATION
 from fluffle.schemas.metrics.client_spread import CLIENT
 from fluffle.schemas.metrics.criterion import Criterion
 from fluffle.schemas.wire.rejection_reasons import REASONS as MEANINGS
-from fluffle.schemas.wire.run_status import LIVE, MAX_BYTES, RunStatus, glimpse_of
+from fluffle.schemas.wire.run_status import LIVE, MAX_BYTES, RunStatus, parse_run_status
 
 _log = logging.getLogger(__name__)
 
@@ -87,8 +87,8 @@ class RunReading:
         """``label``: the run's name on the page."""
         self.label = label
         self._folder = folder
-        self._facts: view.Facts | None = None
-        self._workers: dict[str, view.Work] = {}
+        self._facts: view.RunFacts | None = None
+        self._workers: dict[str, view.WorkerTotals] = {}
         #: Version -> (seconds into the run, metrics) of its newest evaluation.
         self._evaluated: dict[int, tuple[float, dict[str, Any]]] = {}
         #: The same for each site that has a row, and the curves that are made from it.
@@ -105,7 +105,7 @@ class RunReading:
         seen = self._signature()
         if seen and seen != self._seen:
             try:
-                with view.opened(self._folder) as ledger:
+                with view.open_ledger(self._folder) as ledger:
                     self._now = self._read(ledger)
                 self._seen = seen
             except NoRun:
@@ -116,12 +116,12 @@ class RunReading:
         if self._now is None:
             return None
         status = view.status_of(self._folder, self._now["status"])
-        live = glimpse_in(self._folder, self._now["run_id"]) if status == "running" else None
+        live = read_status_file(self._folder, self._now["run_id"]) if status == "running" else None
         return {
             **self._now,
             "status": status,
-            "live": live and for_page(live),
-            "trained_on": [_cut(device, _TEXT) for device in trained_on(self._folder)],
+            "live": live and status_for_page(live),
+            "trained_on": [_cut(device, _TEXT) for device in training_devices(self._folder)],
             "workers": self._worker_rows(live),
             "sites": self._site_rows(live),
         }
@@ -137,7 +137,7 @@ class RunReading:
 
     def _read(self, ledger: LedgerReader) -> dict[str, Any]:
         before = self._facts
-        now = view.facts(ledger, self._facts)
+        now = view.read_run_facts(ledger, self._facts)
         if before is not None and before.run_id != now.run_id:  # the folder has another run now
             before = None
             self._workers = {}
@@ -147,7 +147,7 @@ class RunReading:
         evaluated = view.evaluations_since(ledger, before)
         for name, more in work.items():
             if name in self._workers or len(self._workers) < _MAX_WORKERS:
-                worker = self._workers.setdefault(name, view.Work())
+                worker = self._workers.setdefault(name, view.WorkerTotals())
                 worker.updates += more.updates
                 worker.train_s += more.train_s
                 worker.made_at = more.made_at or worker.made_at
@@ -213,7 +213,7 @@ class RunReading:
         newest = nlargest(ROWS, heard.items(), key=itemgetter(1))
         rows = []
         for name, seen_at in newest:
-            worker = self._workers.get(name, view.Work())
+            worker = self._workers.get(name, view.WorkerTotals())
             one = here.get(name)
             mean = worker.train_s / worker.updates if worker.updates else None
             rows.append(
@@ -258,17 +258,17 @@ class RunReading:
         ]
 
 
-def glimpse_in(folder: Path, run_id: str) -> RunStatus | None:
+def read_status_file(folder: Path, run_id: str) -> RunStatus | None:
     """Returns the last state that the leader wrote into the run folder; None if there is none."""
     try:
         with (folder / LIVE).open("rb") as file:
-            live = glimpse_of(file.read(MAX_BYTES + 1))
+            live = parse_run_status(file.read(MAX_BYTES + 1))
     except OSError:
         return None
     return live if live is not None and live.run_id == run_id else None
 
 
-def for_page(live: RunStatus, shift_s: float = 0.0) -> dict[str, Any]:
+def status_for_page(live: RunStatus, shift_s: float = 0.0) -> dict[str, Any]:
     """Returns the last state of the run that the leader has published, in the form for the page.
     shift_s: how far the leader's clock is behind this machine's.
     """
@@ -337,7 +337,7 @@ def _thinned(points: list[Any]) -> list[Any]:
 
 
 def _cut(text: str, most: int = _NAME) -> str:
-    return shortened(text, most)
+    return truncate(text, most)
 
 
 def _finite(value: Any) -> Any:

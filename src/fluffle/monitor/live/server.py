@@ -17,7 +17,7 @@ from starlette.responses import Response, StreamingResponse
 from starlette.routing import Route
 
 from fluffle.base.local_server import ADDRESS, LocalServer
-from fluffle.monitor.live.run_discovery import Runs
+from fluffle.monitor.live.run_discovery import RunDiscovery
 
 #: In seconds: the time between two looks at the runs, and between two events if nothing changes.
 _EVERY_S = 1.0
@@ -35,7 +35,7 @@ _FILES = {
 class LiveServer(LocalServer):
     """Serves the live page for these runs, on a port of this machine."""
 
-    def __init__(self, runs: Runs, port: int, address: str = ADDRESS) -> None:
+    def __init__(self, runs: RunDiscovery, port: int, address: str = ADDRESS) -> None:
         """port: 0 for any free port. Raises: UserError if the port cannot be used.
 
         address: the address to listen on. Keep the default (loopback), except in a container whose

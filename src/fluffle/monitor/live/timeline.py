@@ -17,7 +17,7 @@ _OF_CLIENT = 40
 _RECORDS = 2000
 
 
-def timeline_of(ledger: LedgerReader, now: view.Facts) -> dict[str, Any]:
+def timeline_of(ledger: LedgerReader, now: view.RunFacts) -> dict[str, Any]:
     """Returns the newest ``versions``, each with its time in seconds into the run, and ``clients``.
 
     A client has ``updates`` of (base version, version, staleness, seconds until its answer or

@@ -11,10 +11,10 @@ from pathlib import Path
 
 from fluffle.aggregator.ledger.facts.history import Row, history
 from fluffle.aggregator.ledger.reader import NoRun
-from fluffle.aggregator.ledger.view import opened
+from fluffle.aggregator.ledger.view import open_ledger
 from fluffle.aggregator.service import AggregatorService
-from fluffle.base.errors import contained, needs
-from fluffle.monitor.tracking.tracker import About, Point, Tracker, without_credentials
+from fluffle.base.errors import requires_extra, reraise_if_fatal
+from fluffle.monitor.tracking.tracker import Point, RunMetadata, Tracker, without_credentials
 from fluffle.plugins.registry import TRACKER
 from fluffle.schemas import Experiment
 from fluffle.schemas.codec import one_line
@@ -80,9 +80,9 @@ class Follower:
 
     def _follow(self) -> None:
         while not self._ended.wait(EVERY_S):
-            self._try(self._look)
+            self._try(self._poll_ledger)
         self._from = -1  # read late evaluations, too
-        self._try(self._look)
+        self._try(self._poll_ledger)
         if self._last is not None:
             self._try(lambda: self._tracker.close(self._status))
 
@@ -91,17 +91,17 @@ class Follower:
         try:
             action()
         except BaseException as error:
-            contained(error)
+            reraise_if_fatal(error)
             text = f"{self._name}: {one_line(without_credentials(str(error) or repr(error)))}"
             if text != self._troubled:
                 _log.warning("%s; trying again", text)
             self._troubled = text
 
-    def _look(self) -> None:
+    def _poll_ledger(self) -> None:
         if not self._leads():
             return
         try:
-            with opened(self._folder) as ledger:
+            with open_ledger(self._folder) as ledger:
                 rows = history(ledger, self._from)
                 meta = ledger.meta
         except NoRun:  # the run begins later
@@ -110,7 +110,7 @@ class Follower:
         if self._last is None:
             experiment = Experiment.stored(meta["experiment"])
             name = self._folder.resolve().name
-            self._last = self._tracker.open(About(meta["run_id"], name, experiment))
+            self._last = self._tracker.open(RunMetadata(meta["run_id"], name, experiment))
         last = self._last
         new = [p for row in rows for p in points_of(row) if p.step > last.get(p.tag, -1)]
         if new:
@@ -136,7 +136,7 @@ def trackers(
     for name, place in {"TensorBoard": tensorboard, "MLflow": mlflow, "WandB": wandb}.items():
         if place is not None:
             extra = name.lower()
-            with needs(extra, f"{extra} is not installed"):
+            with requires_extra(extra, f"{extra} is not installed"):
                 found.append(
                     getattr(import_module(f"fluffle.monitor.tracking.{extra}"), name)(place)
                 )

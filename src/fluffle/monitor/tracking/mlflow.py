@@ -18,7 +18,7 @@ from mlflow.entities import Metric, Param
 from mlflow.exceptions import MlflowException
 
 from fluffle.base.safe_names import distinct_names
-from fluffle.monitor.tracking.tracker import About, Point, scalars, without_credentials
+from fluffle.monitor.tracking.tracker import Point, RunMetadata, scalars, without_credentials
 from fluffle.schemas import UserError
 
 #: MLflow's limits: metrics and parameters in one request, and characters in a parameter's value.
@@ -47,7 +47,7 @@ class MLflow:
         self._tags: set[str] = set()
         self._last: dict[str, int] = {}
 
-    def open(self, about: About) -> dict[str, int]:
+    def open(self, about: RunMetadata) -> dict[str, int]:
         """Continue the MLflow run that belongs to this run. If there is no MLflow run yet, create
         one, in the MLflow experiment that has the name of Fluffle's experiment.
         """

@@ -13,7 +13,7 @@ sys.modules.setdefault("tensorboard.compat.notf", ModuleType("tensorboard.compat
 from tensorboard.backend.event_processing.event_file_loader import EventFileLoader  # noqa: E402
 from tensorboard.summary import Writer  # noqa: E402
 
-from fluffle.monitor.tracking.tracker import About, Point  # noqa: E402
+from fluffle.monitor.tracking.tracker import Point, RunMetadata  # noqa: E402
 
 
 class TensorBoard:
@@ -22,7 +22,7 @@ class TensorBoard:
     def __init__(self, folder: Path) -> None:
         self._folder = folder
 
-    def open(self, about: About) -> dict[str, int]:
+    def open(self, about: RunMetadata) -> dict[str, int]:
         """Returns the last step of each metric in the event files that already exist. If a file
         ends with an incomplete record, this record is ignored.
         """

@@ -20,7 +20,7 @@ class Point(NamedTuple):
 
 
 @dataclass(frozen=True)
-class About:
+class RunMetadata:
     """What a tracker learns about the run when it begins."""
 
     run_id: str
@@ -41,7 +41,7 @@ class Tracker(Protocol):
     evaluation/accuracy 3 0.5
     """
 
-    def open(self, about: About) -> dict[str, int]:
+    def open(self, about: RunMetadata) -> dict[str, int]:
         """Begin to receive the measurements of a run, also after a restart. Returns the last stored
         step of each metric that the tracker already has.
         """

@@ -20,7 +20,7 @@ os.environ["WANDB_ERROR_REPORTING"] = "false"  # by default, errors and usage da
 import wandb
 
 from fluffle.base.durable_files import replace_file
-from fluffle.monitor.tracking.tracker import About, Point, scalars
+from fluffle.monitor.tracking.tracker import Point, RunMetadata, scalars
 
 #: The horizontal axis of all curves.
 STEP = "version"
@@ -35,7 +35,7 @@ class WandB:
         self._folder = folder
         self._last: dict[str, int] = {}
 
-    def open(self, about: About) -> dict[str, int]:
+    def open(self, about: RunMetadata) -> dict[str, int]:
         """Begin an offline run of Weights & Biases with this run's id. Points that an earlier
         start of the run has written are not written again.
         """

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections import Counter
 from typing import Any, get_args
 
-from fluffle.organiser.statistics.pooling import Pooled, PooledColumn
+from fluffle.organiser.statistics.pooling import PooledColumn, PooledStatistics
 from fluffle.schemas.metadata.table_encoding import Argument
-from fluffle.worker.data.spellings import categories_of, places_among
+from fluffle.worker.data.spellings import categories_of, category_indices
 
 
 def pooled_categories(column: PooledColumn) -> dict[str, dict[str, int | None]]:
@@ -21,13 +21,13 @@ def pooled_categories(column: PooledColumn) -> dict[str, dict[str, int | None]]:
     categories = tuple(counts) if is_listed else categories_of(counts)
     found: dict[str, dict[str, int | None]] = {name: dict.fromkeys(by_site) for name in categories}
     for site, own in by_site.items():
-        for count, place in zip(own.values(), places_among(own, categories), strict=True):
+        for count, place in zip(own.values(), category_indices(own, categories), strict=True):
             if place is not None:
                 found[categories[place]][site] = count
     return found
 
 
-def arguments_of(pooled: Pooled) -> dict[str, Any]:
+def arguments_of(pooled: PooledStatistics) -> dict[str, Any]:
     """Returns the readers' arguments, with a value for each column in which the task lacks one. A
     value that all sites have withheld is None.
     """
@@ -41,7 +41,7 @@ def arguments_of(pooled: Pooled) -> dict[str, Any]:
     return arguments
 
 
-def count_of_inputs(pooled: Pooled) -> int:
+def count_of_inputs(pooled: PooledStatistics) -> int:
     """Returns how many inputs the model has with the values of ``arguments_of``."""
     arguments = arguments_of(pooled)
     categories = sum(len(names or ()) for names in arguments.get("categories", {}).values())
@@ -52,7 +52,7 @@ def count_of_inputs(pooled: Pooled) -> int:
     return given + categories + len(arguments.get("mark_missing", ()))
 
 
-def is_encoded(pooled: Pooled) -> bool:
+def is_encoded(pooled: PooledStatistics) -> bool:
     """Returns whether the columns are those of a table before its encoding."""
     return any(one.encoded for column in pooled.columns for one in column.by_site.values())
 

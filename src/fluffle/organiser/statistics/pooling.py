@@ -10,7 +10,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
 from fluffle.schemas.metadata.table_encoding import ColumnSummary
-from fluffle.schemas.study.statistics import Column, Statistics
+from fluffle.schemas.study.statistics import ColumnStatistics, Statistics
 from fluffle.worker.data.description_diff import outliers
 
 
@@ -43,7 +43,7 @@ class PooledColumn:
 
     name: str
     is_target: bool
-    by_site: dict[str, Column]
+    by_site: dict[str, ColumnStatistics]
     missing: Total
     #: For each site that has sent a mean.
     spreads: dict[str, Spread]
@@ -67,7 +67,7 @@ class PooledColumn:
         return Spread(count, mean, math.sqrt(squares / count))
 
 
-class Pooled:
+class PooledStatistics:
     """The statistics of all sites that have answered."""
 
     def __init__(self, answers: Mapping[str, Statistics]) -> None:
@@ -78,7 +78,7 @@ class Pooled:
             name: Total.of([answer.classes.get(name) for answer in answers.values()])
             for name in names
         }
-        found: dict[tuple[str, bool], dict[str, Column]] = {}
+        found: dict[tuple[str, bool], dict[str, ColumnStatistics]] = {}
         for site, answer in answers.items():
             for column in answer.columns:
                 found.setdefault((column.name, column.is_target), {})[site] = column
@@ -109,7 +109,9 @@ class Pooled:
         orders = {tuple(one.name for one in answer.columns) for answer in self.answers.values()}
         return all(len(order) == len(self.columns) for order in orders) and len(orders) == 1
 
-    def _pooled(self, name: str, is_target: bool, by_site: dict[str, Column]) -> PooledColumn:
+    def _pooled(
+        self, name: str, is_target: bool, by_site: dict[str, ColumnStatistics]
+    ) -> PooledColumn:
         spreads = {
             site: Spread(one.count or self.answers[site].examples, one.mean, one.deviation)
             for site, one in by_site.items()

@@ -7,7 +7,7 @@ import secrets
 import time
 from pathlib import Path
 
-from fluffle.aggregator.strategies.base import asks_of
+from fluffle.aggregator.strategies.base import default_algorithm
 from fluffle.aggregator.strategies.registry import make_strategy
 from fluffle.aggregator.task_headers import task_headers
 from fluffle.base.errors import printable
@@ -30,7 +30,7 @@ def request_for(experiment: Experiment, code: Path, wait_s: float) -> Statistics
     return StatisticsRequest(
         request_id=request_id,
         waits_until=time.time() + wait_s,
-        plan=Plan.of(experiment, strategy.sends, asks_of(strategy), code=code),
+        plan=Plan.of(experiment, strategy.sends, default_algorithm(strategy), code=code),
         task=task_headers(request_id, experiment, code),
     )
 

@@ -6,14 +6,14 @@ import logging
 from pathlib import Path
 
 from fluffle.aggregator.ledger.rollback import first_columns
-from fluffle.aggregator.ledger.view import recorded
+from fluffle.aggregator.ledger.view import read_run_meta
 from fluffle.aggregator.run_context import RunContext
 from fluffle.base.errors import printable
 from fluffle.broker.admin.organiser_letters import letters_from_sites
-from fluffle.organiser.statistics.pooling import Pooled
+from fluffle.organiser.statistics.pooling import PooledStatistics
 from fluffle.organiser.statistics.requests import statistics_letters
 from fluffle.schemas import Experiment
-from fluffle.schemas.study.proposals import Refusal, Standings
+from fluffle.schemas.study.proposals import Refusal, StudyStatuses
 from fluffle.schemas.study.statistics import Statistics
 from fluffle.schemas.tables.columns import DeclaredColumn, with_earlier_scales
 
@@ -30,13 +30,13 @@ def with_scales(run: RunContext, url: str, federation: str) -> Experiment:
     sites' decisions.
     """
     experiment = run.experiment
-    if not experiment.task.columns or recorded(run.folder):  # the ledger has the scales
+    if not experiment.task.columns or read_run_meta(run.folder):  # the ledger has the scales
         return experiment
     columns = with_earlier_scales(experiment.task.columns, first_columns(run.folder))
     if not any(column.lacks_scale for column in columns):
         _log.info(f"the run asks for no statistics. {_COMPARE}")
     else:
-        pooled = Pooled(_answers(experiment, run.code, url, federation))
+        pooled = PooledStatistics(_answers(experiment, run.code, url, federation))
         for difference in pooled.differences() if pooled.answers else ():
             _log.warning(printable(difference, 2000))
         columns = tuple(_scaled(one, pooled) if one.lacks_scale else one for one in columns)
@@ -50,7 +50,7 @@ def _answers(
     needs_all = experiment.has_site_rounds and experiment.awaits_trainings  # as the first round
     condition = "each site is ready or has said no" if needs_all else "half of its sites are ready"
     while True:
-        standings = letters_from_sites(url, federation, Standings)
+        standings = letters_from_sites(url, federation, StudyStatuses)
         letters = statistics_letters(experiment, code, url, federation, _ANSWER_S)
         for site in sites:
             if why := letters[site].refusal if site in letters else "no answer":
@@ -67,14 +67,14 @@ def _answers(
         )
         # Each request is in the sites' audit logs, so wait for a decision before the next one.
         pause_s = _AGAIN_S if len(letters) == len(sites) else _ANSWER_S
-        letters_from_sites(url, federation, Standings, wait_s=pause_s, enough=standings.__ne__)
+        letters_from_sites(url, federation, StudyStatuses, wait_s=pause_s, enough=standings.__ne__)
 
 
 def _declines(letter: Statistics | None) -> bool:
     return letter is not None and Refusal.of(letter.refusal).is_decision
 
 
-def _scaled(column: DeclaredColumn, pooled: Pooled) -> DeclaredColumn:
+def _scaled(column: DeclaredColumn, pooled: PooledStatistics) -> DeclaredColumn:
     for found in pooled.inputs():
         # If the task changes its inputs, sites describe these, and not their tables.
         is_raw = all(one.encoded for one in found.by_site.values())

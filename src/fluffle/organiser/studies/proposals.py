@@ -12,7 +12,7 @@ from pathlib import Path
 
 from pydantic import ValidationError
 
-from fluffle.aggregator.strategies.base import asks_of
+from fluffle.aggregator.strategies.base import default_algorithm
 from fluffle.aggregator.strategies.registry import make_strategy
 from fluffle.base.errors import printable
 from fluffle.base.packages import REQUIREMENTS, packages_of
@@ -23,7 +23,7 @@ from fluffle.broker.admin.organiser_letters import (
 )
 from fluffle.organiser.statistics.requests import request_for
 from fluffle.plugins.task_hash import file_name, is_in_file, task_files
-from fluffle.plugins.user_code import place_of
+from fluffle.plugins.user_code import locate_class
 from fluffle.schemas import Experiment, Plan, UserError
 from fluffle.schemas.study.allowed_variation import Variation
 from fluffle.schemas.study.proposals import (
@@ -31,8 +31,8 @@ from fluffle.schemas.study.proposals import (
     MAX_REASON,
     Proposal,
     Retraction,
-    Standings,
     Study,
+    StudyStatuses,
     privacy_promises,
     promises_of,
     site_settings,
@@ -52,7 +52,7 @@ _LOADS_FROM_HUB = re.compile(rb"language_task|from_pretrained|pretrained=True")
 
 
 @dataclass(frozen=True)
-class Answer:
+class SiteAnswer:
     """What a site has said about a study."""
 
     #: A study's state, "refused" if the site did not take the proposal, or ``NO_ANSWER``.
@@ -61,11 +61,11 @@ class Answer:
 
 
 @dataclass(frozen=True)
-class Poll:
+class ProposalStatus:
     """A proposed study, with the answer of each site that was asked."""
 
     study: Study
-    answers: dict[str, Answer]
+    answers: dict[str, SiteAnswer]
     is_retracted: bool = False
 
 
@@ -77,7 +77,7 @@ def study_of(
     code: the folder of the experiment's files. Raises: UserError if no site could train it.
     """
     name = experiment.task.name
-    plan = Plan.of(experiment, "delta", asks_of(make_strategy(experiment, code)))
+    plan = Plan.of(experiment, "delta", default_algorithm(make_strategy(experiment, code)))
     if not experiment.residents:
         raise UserError("The experiment has no sites. Name them in participation.residents.")
     if not is_in_file(name) or "/" in name:
@@ -88,7 +88,7 @@ def study_of(
         raise UserError("All sites of a study train the same code. Remove participation.own_tasks.")
     if objection := SitePolicy().objection_to(plan):
         raise UserError(f"Every site would refuse this experiment, because {objection}.")
-    file, kind = place_of(name, code)
+    file, kind = locate_class(name, code)
     files = task_files(name, file, own_first=True)
     if not files:
         raise UserError(f"there is no file {file}")
@@ -188,41 +188,47 @@ def propose_to_late_sites(
         _log.info(f"cannot look for proposals that new sites lack: {error}")
 
 
-def polls(url: str, federation: str) -> list[Poll]:
+def polls(url: str, federation: str) -> list[ProposalStatus]:
     """Returns the studies whose proposals the broker still has, the oldest first."""
-    standings = letters_from_sites(url, federation, Standings)
+    standings = letters_from_sites(url, federation, StudyStatuses)
     still_open = {proposal.study.sha256 for proposal in open_proposals(url, federation)}
-    found: dict[str, Poll] = {}
+    found: dict[str, ProposalStatus] = {}
     for proposal in letters_to_sites(url, federation, Proposal):
         sha256 = proposal.study.sha256
-        poll = found.setdefault(sha256, Poll(proposal.study, {}, sha256 not in still_open))
+        poll = found.setdefault(
+            sha256, ProposalStatus(proposal.study, {}, sha256 not in still_open)
+        )
         poll.answers.update(
             {site: _answer(standings.get(site), poll.study) for site in proposal.sites}
         )
     return list(found.values())
 
 
-def without_proposal(url: str, federation: str, known: list[Poll]) -> dict[str, dict[str, Answer]]:
+def without_proposal(
+    url: str, federation: str, known: list[ProposalStatus]
+) -> dict[str, dict[str, SiteAnswer]]:
     """Returns the sites' answers about other studies, by hash and site."""
     proposed = {one for poll in known for one in (poll.study.sha256, poll.study.earlier_sha256)}
-    found: dict[str, dict[str, Answer]] = {}
-    for site, standings in sorted(letters_from_sites(url, federation, Standings).items()):
+    found: dict[str, dict[str, SiteAnswer]] = {}
+    for site, standings in sorted(letters_from_sites(url, federation, StudyStatuses).items()):
         for sha256, standing in standings.studies.items():
             if sha256 not in proposed:
-                answer = Answer(standing.state, printable(standing.reason, MAX_REASON))
+                answer = SiteAnswer(standing.state, printable(standing.reason, MAX_REASON))
                 found.setdefault(sha256, {})[site] = answer
     return found
 
 
-def _answer(standings: Standings | None, study: Study) -> Answer:
+def _answer(standings: StudyStatuses | None, study: Study) -> SiteAnswer:
     if standings is not None and (standing := standings.studies.get(study.sha256)):
-        return Answer(standing.state, printable(standing.reason, MAX_REASON))
+        return SiteAnswer(standing.state, printable(standing.reason, MAX_REASON))
     if standings is not None and (standing := standings.studies.get(study.earlier_sha256)):
         about = f"as {study.earlier_sha256[:SHORT]}, without the promised protection"
-        return Answer(standing.state, f"{printable(standing.reason, MAX_REASON)} ({about})".strip())
+        return SiteAnswer(
+            standing.state, f"{printable(standing.reason, MAX_REASON)} ({about})".strip()
+        )
     if standings is not None and standings.closed:
-        return Answer("refused", f"the site {printable(standings.closed, MAX_REASON)}")
-    return Answer(NO_ANSWER)
+        return SiteAnswer("refused", f"the site {printable(standings.closed, MAX_REASON)}")
+    return SiteAnswer(NO_ANSWER)
 
 
 def check_runnable(plan: Plan, file: Path, kind: str) -> None:

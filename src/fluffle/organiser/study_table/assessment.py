@@ -9,7 +9,7 @@ from contextlib import closing
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
-from fluffle.aggregator.ledger.view import opened
+from fluffle.aggregator.ledger.view import open_ledger
 from fluffle.aggregator.run_context import RunContext
 from fluffle.base import logs
 from fluffle.base.errors import printable
@@ -20,7 +20,7 @@ from fluffle.organiser.statistics.requests import request_for
 from fluffle.organiser.studies.proposals import propose_to_late_sites
 from fluffle.organiser.study_table.model_selection import ChosenVersion
 from fluffle.results.export import read_weights
-from fluffle.results.model_loading import Places, plan_of_run
+from fluffle.results.model_loading import SourcePaths, plan_of_run
 from fluffle.runner.baselines import check_unchanged
 from fluffle.runner.launch import expect_run_in
 from fluffle.schemas import GlobalModel, Plan, RunStamp, Tensors, UserError
@@ -31,7 +31,7 @@ from fluffle.site.measurements.study_findings import findings_of
 from fluffle.site.policy.rules import OpenPolicy, SharedEvaluation
 from fluffle.site.training_process.row_hashes import marks_of
 from fluffle.worker.data.reader_log import log as of_files
-from fluffle.worker.data.reading_context import reading
+from fluffle.worker.data.reading_context import reading_context
 from fluffle.worker.engines.registry import make_trainer
 from fluffle.worker.engines.runtime import configure
 from fluffle.worker.tasks.registry import data_at, load_task, users_code
@@ -48,7 +48,7 @@ MAX_CLIENTS = 100
 
 
 @dataclass
-class Inquiry:
+class SiteAssessor:
     """Asks sites about one version after the other."""
 
     url: str
@@ -67,9 +67,9 @@ class Inquiry:
             raise UserError(f"--validator {min(both)}: this site is one of those that train")
         sites = [*experiment.residents, *experiment.validators, *chosen.findings(), *self.further]
         sites = [*dict.fromkeys(sites)]
-        if self._owing(chosen, sites) and not self.again:  # an answer may have come late
-            chosen.add(self._answers(chosen, self._owing(chosen, sites)))
-        owing = self._owing(chosen, sites)
+        if self._pending_sites(chosen, sites) and not self.again:  # an answer may have come late
+            chosen.add(self._answers(chosen, self._pending_sites(chosen, sites)))
+        owing = self._pending_sites(chosen, sites)
         answers = {}
         if asked := [site for site in owing if site not in self._silent]:
             _log.info(
@@ -87,14 +87,14 @@ class Inquiry:
         listed = [site for site in owing if site in experiment.residents + experiment.validators]
         chosen.add(dict.fromkeys(listed, _NO_ANSWER) | answers)
 
-    def _owing(self, chosen: ChosenVersion, sites: Sequence[str]) -> list[str]:
+    def _pending_sites(self, chosen: ChosenVersion, sites: Sequence[str]) -> list[str]:
         known = {site for site, findings in chosen.findings().items() if findings.metrics}
         return [site for site in sites if self.again or site not in known]
 
     def _request(self, chosen: ChosenVersion, sites: Sequence[str]) -> dict[str, Findings]:
         broker = RabbitMQBroker(self.url, self.federation, "aggregator")
         with (
-            plan_of_run(chosen.folder, Places()) as plan,
+            plan_of_run(chosen.folder, SourcePaths()) as plan,
             closing(broker.aggregator(chosen.folder)) as port,
         ):
             code = plan.code
@@ -135,7 +135,7 @@ def _next_start(port: AggregatorPort) -> int:
 
 
 def _message(chosen: ChosenVersion, code: Path, sites: Sequence[str], request: int) -> Envelope:
-    with opened(chosen.folder) as ledger:
+    with open_ledger(chosen.folder) as ledger:
         weights = read_weights(ledger, str(chosen.version))
         last = ledger.latest_version()
     as_in_run = request_for(chosen.experiment, code, 0)
@@ -155,14 +155,14 @@ def assess_simulated(chosen: ChosenVersion, data: Path | None) -> None:
     experiment = chosen.experiment
     if experiment.keeps_weights:
         raise UserError("With weights.keep, there is no model of all clients. See fluffle report.")
-    with opened(chosen.folder) as ledger:
+    with open_ledger(chosen.folder) as ledger:
         weights = read_weights(ledger, str(chosen.version)).tensors
     expect_run_in(chosen.folder)
     configure(1, experiment.training.engine)  # before code that may import the engine
     with (
-        plan_of_run(chosen.folder, Places(data=data)) as plan,
+        plan_of_run(chosen.folder, SourcePaths(data=data)) as plan,
         data_at(plan.data),
-        logs.silenced(of_files),
+        logs.silence_logger(of_files),
     ):
         assert plan.code is not None
         check_unchanged(RunContext(experiment, chosen.folder, code=plan.code), "tables")
@@ -180,7 +180,7 @@ def assess_simulated(chosen: ChosenVersion, data: Path | None) -> None:
 
 def _of_client(plan: Plan, weights: Tensors, version: int, client: str) -> Findings:
     try:
-        with reading(assessed=client):
+        with reading_context(assessed=client):
             task = load_task(plan)
             with users_code(task):
                 marks = marks_of(task, "")

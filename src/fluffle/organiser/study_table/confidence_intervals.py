@@ -64,7 +64,7 @@ def t_quantile(freedom: float) -> float:
     return sum(term / freedom**power for power, term in enumerate(terms))
 
 
-def of_different_patients(parts: Sequence[Estimate], weights: Sequence[float]) -> Estimate:
+def pool_independent(parts: Sequence[Estimate], weights: Sequence[float]) -> Estimate:
     """Returns the weighted mean of independent estimates, with Satterthwaite's freedom."""
     value = fmean([part.value for part in parts], weights)
     errors = [part.error for part in parts if part.error is not None]
@@ -80,7 +80,7 @@ def of_different_patients(parts: Sequence[Estimate], weights: Sequence[float]) -
     return Estimate(value, error)
 
 
-def of_same_patients(parts: Sequence[Estimate]) -> Estimate:
+def pool_correlated(parts: Sequence[Estimate]) -> Estimate:
     """Returns the mean over several models. Its error is at most the mean of their errors."""
     value = fmean(part.value for part in parts)
     errors = [part.error for part in parts if part.error is not None]

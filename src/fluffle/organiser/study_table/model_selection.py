@@ -13,16 +13,16 @@ from statistics import fmean
 
 from pydantic import TypeAdapter, ValidationError
 
-from fluffle.aggregator.ledger.view import opened, recorded
-from fluffle.aggregator.strategies.evaluation_score import decisive, score_of
+from fluffle.aggregator.ledger.view import open_ledger, read_run_meta
+from fluffle.aggregator.strategies.evaluation_score import decision_metrics, score_of
 from fluffle.base.durable_files import replace_file
-from fluffle.base.output_files import trying_to
-from fluffle.config.differences import comparable, differences, not_defaults, shown
+from fluffle.base.output_files import explain_os_errors
+from fluffle.config.differences import differences, format_value, not_defaults, without_site_scales
 from fluffle.results.clients_file import stored_rows
 from fluffle.results.code_variants import variants_of
 from fluffle.schemas import Experiment, UserError
 from fluffle.schemas.metrics.criterion import criterion_of
-from fluffle.schemas.metrics.site_metrics import is_mean, yardstick_of
+from fluffle.schemas.metrics.site_metrics import evaluation_set_name, is_mean
 from fluffle.schemas.study.assessment import Findings
 from fluffle.schemas.tables.task_and_partition import FOLD
 
@@ -49,7 +49,7 @@ class ChosenVersion:
     @classmethod
     def of(cls, folder: Path) -> ChosenVersion:
         names = {client: row.get("name", client) for client, row in stored_rows(folder).items()}
-        with opened(folder) as ledger:
+        with open_ledger(folder) as ledger:
             version, _ = ledger.best() or (ledger.latest_version(), "")
             metrics, worker = ledger.newest_evaluation(version)
             return cls(
@@ -59,7 +59,7 @@ class ChosenVersion:
                 version,
                 ledger.hashes()[version],
                 metrics,
-                yardstick_of(worker),
+                evaluation_set_name(worker),
                 frozenset(names.get(client, client) for client in ledger.counted_clients()),
             )
 
@@ -72,7 +72,7 @@ class ChosenVersion:
     def is_chosen_on_test(self) -> bool:
         """Whether the held-out examples of the sites have chosen this version."""
         is_of_sites = is_mean(self.yardstick) or not self.experiment.residents
-        return bool(self.metrics) and is_of_sites and decisive(self.metrics) is self.metrics
+        return bool(self.metrics) and is_of_sites and decision_metrics(self.metrics) is self.metrics
 
     def findings(self) -> dict[str, Findings]:
         """Returns what is known of each site."""
@@ -85,7 +85,7 @@ class ChosenVersion:
         for site, one in findings.items():
             if one.metrics or site not in known or not known[site].metrics:
                 known[site] = one
-        with trying_to(f"write {self.folder / FINDINGS}"):
+        with explain_os_errors(f"write {self.folder / FINDINGS}"):
             text = _STORED.dump_json(stored, indent=1, exclude_defaults=True)
             replace_file(self.folder / FINDINGS, text)
 
@@ -99,7 +99,7 @@ class ChosenVersion:
 
 
 @dataclass(frozen=True)
-class Choice:
+class ChosenSettings:
     """The best of some settings."""
 
     #: One for each fold, all of the first seed.
@@ -125,12 +125,12 @@ class Choice:
         first = self.versions[0]
         measured = {name: 0.0 for one in first.findings().values() for name in one.metrics}
         best_by = self.experiment.experiment.best_by
-        return criterion_of(best_by, decisive(first.metrics) or measured).name
+        return criterion_of(best_by, decision_metrics(first.metrics) or measured).name
 
 
-def choices_among(folders: Sequence[Path]) -> list[Choice]:
+def choices_among(folders: Sequence[Path]) -> list[ChosenSettings]:
     """Returns a choice for each set of validators that finished runs have."""
-    finished = [one for one in folders if recorded(one).get("status") == "finished"]
+    finished = [one for one in folders if read_run_meta(one).get("status") == "finished"]
     if not finished:
         raise UserError("There is no table yet, because no run in this folder has finished.")
     runs = [*map(ChosenVersion.of, finished)]
@@ -148,8 +148,8 @@ def choices_among(folders: Sequence[Path]) -> list[Choice]:
     return [replace(one, suffix=suffix) for one, suffix in zip(choices, suffixes, strict=True)]
 
 
-def _best(runs: Sequence[ChosenVersion]) -> Choice:
-    experiments = [comparable(run.experiment) for run in runs]
+def _best(runs: Sequence[ChosenVersion]) -> ChosenSettings:
+    experiments = [without_site_scales(run.experiment) for run in runs]
     named = {key for one in experiments for key in not_defaults(one)} - {"experiment.seed", FOLD}
     differing = {key: values for key, values in differences(experiments).items() if key in named}
     for key in differing.keys() & {"experiment.name", "experiment.best_by", "task.folds"}:
@@ -159,7 +159,7 @@ def _best(runs: Sequence[ChosenVersion]) -> Choice:
     labels = {}
     for index, run in enumerate(runs):
         own = {key: values[index] for key, values in differing.items()}
-        labels[repr(own)] = {key: shown(value) for key, value in own.items()}
+        labels[repr(own)] = {key: format_value(value) for key, value in own.items()}
         repeat = run.experiment.experiment.seed, run.experiment.task.fold or 0
         settings.setdefault(repr(own), {})[repeat] = run
     repeats = max((sorted(own) for own in settings.values()), key=len)
@@ -181,7 +181,7 @@ def _best(runs: Sequence[ChosenVersion]) -> Choice:
     best = max(scores, key=scores.__getitem__)
     first_seed = [run for run in complete[best] if run.experiment.experiment.seed == repeats[0][0]]
     yardsticks = {tuple(run.yardstick for run in complete[name]) for name in scores}
-    return Choice(
+    return ChosenSettings(
         first_seed,
         len(scores),
         labels[best],

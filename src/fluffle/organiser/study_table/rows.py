@@ -11,10 +11,10 @@ from fluffle.base.errors import printable
 from fluffle.organiser.study_table.confidence_intervals import (
     Estimate,
     auc_of_all,
-    of_different_patients,
-    of_same_patients,
+    pool_correlated,
+    pool_independent,
 )
-from fluffle.organiser.study_table.model_selection import Choice
+from fluffle.organiser.study_table.model_selection import ChosenSettings
 from fluffle.schemas import UserError
 from fluffle.schemas.metrics.criterion import DEFINED
 from fluffle.schemas.study.assessment import Findings
@@ -47,7 +47,7 @@ class Line:
 class StudyResult:
     """What the sites have found about the chosen models."""
 
-    def __init__(self, choice: Choice, metric: str | None = None) -> None:
+    def __init__(self, choice: ChosenSettings, metric: str | None = None) -> None:
         """metric: default: the deciding one."""
         self.choice = choice
         self.metric = metric or choice.criterion
@@ -171,7 +171,7 @@ class StudyResult:
             if len(pooled) == len(folds):
                 return pooled, ["the AUC of all these patients, estimated from bins of scores"]
         means = [
-            of_different_patients(
+            pool_independent(
                 [Estimate.of(one, self.metric) for one in fold], [*map(self._counted, fold)]
             )
             for fold in folds
@@ -184,13 +184,13 @@ class StudyResult:
     ) -> Line:
         _count(line, folds)
         if line.is_external:
-            line.estimate = of_same_patients(estimates)
+            line.estimate = pool_correlated(estimates)
         else:
             # With empty masks, the folds can have very different numbers of examples that count.
             weights = [
                 sum(map(self._counted, fold)) if self._has_shares(folds) else 1 for fold in folds
             ]
-            line.estimate = of_different_patients(estimates, weights)
+            line.estimate = pool_independent(estimates, weights)
         bins = [one.bins for fold in folds for one in fold if one.bins]
         has_both = any(one.yes for one in bins) and any(one.no for one in bins)
         line.bins = bins if has_both and len(bins) == sum(map(len, folds)) else ()

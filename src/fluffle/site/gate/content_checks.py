@@ -24,7 +24,7 @@ from fluffle.site.gate.budgets import HOUR_S, Budgets
 from fluffle.site.measurements.held_out_metrics import warn_of_no_bins
 from fluffle.site.policy.rules import SitePolicy
 from fluffle.site.studies.approved_usage import USES, Use
-from fluffle.site.studies.task_choice import Choice
+from fluffle.site.studies.task_choice import ChosenTask
 from fluffle.worker.services.masker import Masker
 
 _log = logging.getLogger(__name__)
@@ -44,11 +44,11 @@ def withhold_if(why: str) -> None:
 
 
 @dataclass(frozen=True)
-class Judge:
+class ContentChecker:
     """Applies the policy and the approval of one moment. It sends nothing and counts nothing."""
 
     policy: SitePolicy
-    choice: Choice | None
+    choice: ChosenTask | None
     budgets: Budgets
     #: For each (run, version, attempt) that the site has received: the plan.
     plans: Mapping[tuple[str, int, int], Plan]
@@ -113,7 +113,7 @@ class Judge:
             or self._objection_to_norm(update, plan)
         )
         metrics = {k: v for k, v in update.metrics.items() if self.policy.metric_leaves(k)}
-        metrics = self._bounded(metrics)
+        metrics = self._bound_metrics(metrics)
         if metrics != update.metrics:
             update = update.model_copy(update={"metrics": metrics})
         # Optional facts could describe the data, so the policy treats them as metrics.
@@ -133,7 +133,7 @@ class Judge:
         if not metrics:
             names = ", ".join(evaluation.metrics)
             raise Withheld(f"may_leave of [evaluation] names none of the task's metrics: {names}")
-        if not (metrics := self._bounded(metrics)):
+        if not (metrics := self._bound_metrics(metrics)):
             raise Withheld("[numbers] lets none of the task's metrics leave")
         bins = self._check_bins(evaluation.auc_bins) if evaluation.auc_bins else None
         return evaluation.model_copy(update={"metrics": metrics, AUC_BINS: bins})
@@ -162,7 +162,7 @@ class Judge:
             return ""
         return f"the L2 norm of the update is {length:.4g}, so it was not clipped to {norm:g}"
 
-    def _bounded(self, metrics: dict[str, float]) -> dict[str, float]:
+    def _bound_metrics(self, metrics: dict[str, float]) -> dict[str, float]:
         bounded = self.policy.numbers.bounded(metrics)
         if left_out := [name for name in metrics if name not in bounded]:
             _log.warning(

@@ -46,15 +46,15 @@ from fluffle.broker.memory_queues import Order
 from fluffle.schemas import ClientUpdate, DecodeError, Evaluation, Event, GlobalModel, Plan
 from fluffle.schemas.study.letters import Letter
 from fluffle.schemas.wire.headers import EVALUATION_FIELDS, FACTS
-from fluffle.schemas.wire.stall_header import Stillness
-from fluffle.schemas.wire.transfer_progress import QUEUED, Progress
+from fluffle.schemas.wire.stall_header import StallReport
+from fluffle.schemas.wire.transfer_progress import QUEUED, TransferProgress
 from fluffle.site.audit_log import AuditLog
 from fluffle.site.gate.budgets import Budgets
-from fluffle.site.gate.content_checks import Judge, Withheld, withhold_if
+from fluffle.site.gate.content_checks import ContentChecker, Withheld, withhold_if
 from fluffle.site.policy.reloading import PolicyFile
 from fluffle.site.policy.rules import OpenPolicy, SitePolicy
-from fluffle.site.studies.approved_usage import Use, mark_of
-from fluffle.site.studies.task_choice import Choice
+from fluffle.site.studies.approved_usage import Use, approval_fields
+from fluffle.site.studies.task_choice import ChosenTask
 
 _log = logging.getLogger(__name__)
 
@@ -89,7 +89,7 @@ class Gate:
         #: How often the policy's file has changed.
         self.policy_changes = 0
         #: What the results that the service submits are made with; None between runs.
-        self.choice: Choice | None = None
+        self.choice: ChosenTask | None = None
         self._budgets = Budgets(clock)
         self._is_approved: Callable[[], bool] = lambda: True
         self._audit = audit
@@ -158,7 +158,7 @@ class Gate:
         """As ``WorkerPort.want_exact_models``."""
         self._port.want_exact_models()
 
-    def progress(self) -> Progress | None:
+    def progress(self) -> TransferProgress | None:
         """As ``WorkerPort.progress``."""
         return self._port.progress()
 
@@ -252,7 +252,7 @@ class Gate:
         # Log the message before it leaves, and count it even if the broker never confirms it.
         cost: dict[str, Any] = {} if rho is None else {"rho": rho}
         if self.choice is not None and self.choice.approval is not None:
-            cost |= mark_of(self.choice.approval)
+            cost |= approval_fields(self.choice.approval)
         self._log("sending", leaving, **cost)
         self._budgets.count(leaving, **cost)
         try:
@@ -285,15 +285,15 @@ class Gate:
     def report(
         self,
         event: Event,
-        stillness: Stillness,
-        of_transfers: Stillness,
+        stall_report: StallReport,
+        of_transfers: StallReport,
         is_logged: bool,
         is_queued: bool = False,
     ) -> bool:
         """Send an event that repeats during a training; returns whether it was sent. Any thread may
         call this method.
 
-        of_transfers: replaces ``stillness`` under a privacy budget, which does not cover pauses
+        of_transfers: replaces ``stall_report`` under a privacy budget, which does not cover pauses
         that depend on the data. The aggregator could work it out from the times of the reports.
         is_logged: whether the audit log has the one line that stands for all repetitions.
         is_queued: whether the training waits for its job. That, too, can follow from the data.
@@ -305,7 +305,7 @@ class Gate:
             return False
         tells_pauses = self._policy.privacy is None
         progress = QUEUED if is_queued and tells_pauses else self.progress()
-        headers = (stillness if tells_pauses else of_transfers).headers()
+        headers = (stall_report if tells_pauses else of_transfers).headers()
         envelope = Envelope.of(event, headers | (progress.headers() if progress else {}))
         if not is_logged:
             self._log("event", envelope, repeats=True, tells_pauses=tells_pauses)
@@ -382,8 +382,10 @@ class Gate:
     # ---- the policy
 
     @property
-    def _judge(self) -> Judge:
-        return Judge(self._policy, self.choice, self._budgets, self._plans, self._signing_key)
+    def _judge(self) -> ContentChecker:
+        return ContentChecker(
+            self._policy, self.choice, self._budgets, self._plans, self._signing_key
+        )
 
     def _refresh(self) -> None:
         if self._file is None or not self._file.refresh():

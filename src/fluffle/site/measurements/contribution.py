@@ -120,7 +120,7 @@ class Contribution:
         if not self.metric:
             return line
         before, after, own = (
-            shown(self.metric, value)
+            format_metric(self.metric, value)
             for value in (self.first_global, self.last_global, self.last_local)
         )
         return (
@@ -129,6 +129,6 @@ class Contribution:
         )
 
 
-def shown(metric: str, value: float) -> str:
+def format_metric(metric: str, value: float) -> str:
     """Returns a measured value as text."""
     return f"{value:.2%}" if metric == "accuracy" else f"{value:.4f}"

@@ -22,7 +22,7 @@ from fluffle.schemas.metadata.table_encoding import MAX_CATEGORIES
 from fluffle.schemas.study.statistics import (
     MAX_CLASSES,
     MAX_COLUMNS,
-    Column,
+    ColumnStatistics,
     EncodedColumn,
     Statistics,
 )
@@ -45,7 +45,7 @@ _REFUSALS = {
 }
 
 
-class Withheld(Exception):
+class StatisticsWithheld(Exception):
     """The reason why the site tells nothing. The text may leave the site."""
 
 
@@ -89,17 +89,17 @@ def statistics_of(
     secret: fixes the noise. Raises: Withheld if it may tell nothing.
     """
     if raw.refusal is not None:
-        raise Withheld(_REFUSALS[raw.refusal])
+        raise StatisticsWithheld(_REFUSALS[raw.refusal])
     noise = _Noise(allowed, _key(secret, allowed, raw))
     examples = noise.count(raw.examples, "examples")
     if examples is None:
-        raise Withheld(f"the site has about {allowed.min_count} examples or fewer")
+        raise StatisticsWithheld(f"the site has about {allowed.min_count} examples or fewer")
     columns = [
         _column(values, examples, raw.left_out.get(values.name, 0), allowed, noise)
         for values in raw.columns
     ]
     if sum(len(one.encoded.categories) for one in columns if one.encoded) > MAX_CATEGORIES:
-        raise Withheld(f"the data have more than {MAX_CATEGORIES:,} categories")
+        raise StatisticsWithheld(f"the data have more than {MAX_CATEGORIES:,} categories")
     classes: dict[str, int | None] = {}
     if raw.labels is not None and allowed.allows(CLASSES):
         classes = _classes(raw.labels, raw.classes, noise)
@@ -129,7 +129,7 @@ def _classes(
 ) -> dict[str, int | None]:
     numbers, times = np.unique(labels, return_counts=True)
     if max(len(numbers), len(declared or ())) > MAX_CLASSES:
-        raise Withheld(f"the data have more than {MAX_CLASSES:,} classes")
+        raise StatisticsWithheld(f"the data have more than {MAX_CLASSES:,} classes")
     counts = dict(zip(map(str, numbers), times.tolist(), strict=True))
     if declared is not None:
         names = distinct_names(declared, label_of)
@@ -141,11 +141,11 @@ def _classes(
 
 def _column(
     values: RawColumn, examples: int, left_out: int, allowed: SharedStatistics, noise: _Noise
-) -> Column:
-    """Returns what may be told about a column. The numbers are as in ``_described``."""
-    column = Column(name=values.name, is_target=values.is_target)
+) -> ColumnStatistics:
+    """Returns what may be told about a column. The numbers are as in ``_describe_column``."""
+    column = ColumnStatistics(name=values.name, is_target=values.is_target)
     if allowed.allows(values.name):
-        column = _described(values, examples, left_out, allowed.min_count, noise)
+        column = _describe_column(values, examples, left_out, allowed.min_count, noise)
     if values.to_learn is None:
         return column
     # The count of a category that the task lists is the mean of an input. Other names are cells.
@@ -169,9 +169,9 @@ def _frequent_categories(values: RawColumn, noise: _Noise) -> Iterator[tuple[str
             yield name, told
 
 
-def _described(
+def _describe_column(
     values: RawColumn, examples: int, left_out: int, least: int, noise: _Noise
-) -> Column:
+) -> ColumnStatistics:
     """examples: their number, with noise. left_out: how many rows of the file are no examples,
     because they lack this value.
     """
@@ -182,16 +182,16 @@ def _described(
     count = examples - (noise.count(lacking, f"missing {lacking}") or 0)
     missing = noise.count(lacking + left_out, f"missing {lacking + left_out}")
     if min(count, has_value.sum()) < least:
-        return Column(name=values.name, is_target=values.is_target)
+        return ColumnStatistics(name=values.name, is_target=values.is_target)
     if values.categories is not None:
-        return Column(name=values.name, count=count, missing=missing)
+        return ColumnStatistics(name=values.name, count=count, missing=missing)
     mean, _ = noise.mean(means[has_value], f"mean {values.name}", values.step)
     distances = np.square(means[has_value] - mean) + squares[has_value] / counts[has_value]
     # A variance below its noise says nothing, and must not be used to scale inputs.
     variance = max(noise.mean(distances, f"variance {values.name}", values.step**2))
     deviation = min(math.sqrt(variance), MAX_METRIC)
     places = _DIGITS - 1 - math.floor(math.log10(deviation)) if deviation else _DIGITS
-    return Column(
+    return ColumnStatistics(
         name=values.name,
         is_target=values.is_target,
         count=count,

@@ -13,7 +13,7 @@ from fluffle.schemas.decoded_headers import ModelHeaders
 from fluffle.schemas.metrics.site_metrics import ONE_SITE
 from fluffle.schemas.wire.auc_bins import AUC_BINS, AucBins
 from fluffle.schemas.wire.field_types import MAX_METRIC
-from fluffle.site.measurements.contribution import shown
+from fluffle.site.measurements.contribution import format_metric
 from fluffle.site.policy.rules import SitePolicy
 from fluffle.site.training_process.process import Interrupted
 from fluffle.site.training_process.protocol import RowMarks
@@ -39,7 +39,9 @@ class HeldOut(NamedTuple):
     overlap: str = ""
 
     def __str__(self) -> str:
-        values = ", ".join(f"{name} {shown(name, value)}" for name, value in self.metrics.items())
+        values = ", ".join(
+            f"{name} {format_metric(name, value)}" for name, value in self.metrics.items()
+        )
         count = f"{self.examples:,}" if self.examples else "the"
         return f"on {count} held-out examples: {values or 'no metrics'}"
 
@@ -87,7 +89,7 @@ def warn_of_no_bins(why: str) -> None:
     )
 
 
-def to_share(
+def shareable_evaluation(
     measured: HeldOut,
     model: GlobalModel,
     newest: ModelHeaders | None,

@@ -17,7 +17,7 @@ from fluffle.base.errors import printable
 from fluffle.schemas import Tensors, UserError
 from fluffle.schemas.messages import VALIDATION
 from fluffle.schemas.metrics.criterion import RISES
-from fluffle.site.measurements.contribution import shown
+from fluffle.site.measurements.contribution import format_metric
 from fluffle.site.measurements.held_out_metrics import patients_of
 from fluffle.site.training_process.process import Interrupted
 from fluffle.site.training_process.protocol import RowMarks
@@ -37,7 +37,7 @@ class Candidate(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Difference:
+class MetricDifference:
     """One metric of both models."""
 
     federated: float
@@ -52,7 +52,7 @@ class Comparison:
 
     #: How many turns the site has trained alone.
     turns: int
-    metrics: Mapping[str, Difference]
+    metrics: Mapping[str, MetricDifference]
     #: The reason why no metric has an interval, or "".
     why_no_interval: str
 
@@ -78,7 +78,7 @@ class Comparison:
             yield f"There is no interval, because {self.why_no_interval}."
 
 
-def compared(
+def compare_models(
     trainer: LocalTrainer,
     federated: Candidate,
     alone: Candidate,
@@ -117,7 +117,7 @@ def compared(
         if math.isfinite(difference) and not name.startswith(VALIDATION):
             others = [one.get(name, math.nan) for one in without_groups]
             interval = None if why else _interval(difference, others)
-            metrics[name] = Difference(value, of_alone[name], interval)
+            metrics[name] = MetricDifference(value, of_alone[name], interval)
     return Comparison(turns, metrics, why)
 
 
@@ -129,11 +129,15 @@ def _interval(difference: float, without_groups: list[float]) -> tuple[float, fl
     return difference - _T * error, difference + _T * error
 
 
-def _row(name: str, one: Difference) -> tuple[str, str, str, str, str, str]:
+def _row(name: str, one: MetricDifference) -> tuple[str, str, str, str, str, str]:
     def signed(value: float) -> str:
         return f"{100 * value:+.2f} points" if name == "accuracy" else f"{value:+.4f}"
 
-    values = shown(name, one.federated), shown(name, one.alone), signed(one.federated - one.alone)
+    values = (
+        format_metric(name, one.federated),
+        format_metric(name, one.alone),
+        signed(one.federated - one.alone),
+    )
     if one.interval is None:
         return printable(name, 64), *values, "–", ""
     low, high = one.interval

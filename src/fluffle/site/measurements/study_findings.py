@@ -23,7 +23,7 @@ from fluffle.worker.metrics.standard_errors import (
     jackknife_error,
     jackknife_samples,
 )
-from fluffle.worker.services.turn_answers import numbers
+from fluffle.worker.services.turn_answers import sanitise_metrics
 from fluffle.worker.training.interface import LocalTrainer, Scope
 
 _log = logging.getLogger(__name__)
@@ -62,13 +62,13 @@ def findings_of(
         return Findings(why_no_metrics=f"the task's test() has fewer examples than {least}")
     exact = {
         name: value
-        for name, value in numbers(measured).items()
+        for name, value in sanitise_metrics(measured).items()
         if allowed.allows(name) and not name.startswith(VALIDATION)
     }
     if not (metrics := policy.numbers.bounded(exact)):
         return Findings(why_no_metrics="no metric is a number that the site's policy lets leave")
 
-    scored = _scored(trainer, weights, scope, examples)
+    scored = _scores_and_truth(trainer, weights, scope, examples)
     patients = patients_of(marks, examples)
     errors: dict[str, StandardError] = {}
     why_no_errors = _NO_INTERVALS
@@ -98,7 +98,7 @@ def findings_of(
     )
 
 
-def _scored(
+def _scores_and_truth(
     trainer: LocalTrainer, weights: Tensors, scope: Scope, examples: int
 ) -> tuple[Array, Array] | None:
     try:
@@ -120,7 +120,7 @@ def _jackknife(
         return {}, f"an interval needs {_LEAST_PATIENTS} or more patients"
     try:
         samples = [
-            numbers(trainer.evaluate(weights, replace(scope, test_indices=rest))[0])
+            sanitise_metrics(trainer.evaluate(weights, replace(scope, test_indices=rest))[0])
             for rest in jackknife_samples(patients, groups)
         ]
     except (ChildLost, Interrupted):

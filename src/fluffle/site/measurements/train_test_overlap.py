@@ -18,7 +18,7 @@ from pydantic import BaseModel, Field
 
 from fluffle.base.durable_files import make_folders, replace_file
 from fluffle.base.errors import describe
-from fluffle.base.output_files import trying_to
+from fluffle.base.output_files import explain_os_errors
 from fluffle.site.training_process.process import ChildLost, TaskFailed
 from fluffle.site.training_process.protocol import Marks, RowMarks
 
@@ -32,7 +32,7 @@ _UNKNOWN = (
 )
 
 
-class Memory(BaseModel):
+class SeenExamples(BaseModel):
     """What a site knows about its examples in one run."""
 
     salt: str = Field(default_factory=lambda: secrets.token_hex(16))
@@ -47,7 +47,9 @@ class Memory(BaseModel):
     #: Why results on them do not count, or "".
     finding: str = ""
 
-    def after(self, training: Marks, test: Marks, are_groups: bool, has_kept_sides: bool) -> Memory:
+    def after(
+        self, training: Marks, test: Marks, are_groups: bool, has_kept_sides: bool
+    ) -> SeenExamples:
         """Returns the memory of a site that now has these examples.
 
         has_kept_sides: whether that is known even if no example is recognised.
@@ -74,7 +76,7 @@ class Memory(BaseModel):
             finding = self.finding
         elif is_lost or self.finding == _UNKNOWN:
             finding = _UNKNOWN
-        return Memory(
+        return SeenExamples(
             salt=self.salt,
             trained=np.sort(np.concatenate([training, test[is_used]])).tolist(),
             untouched=np.unique(test[~is_used]).tolist(),
@@ -97,8 +99,8 @@ def _copies(training: Marks, test: Marks) -> np.ndarray:
     return np.asarray(has_twin & (has_twin.sum() > 2 * expected + _BY_CHANCE))
 
 
-class Overlap:
-    """Keeps a site's ``Memory`` of each run."""
+class OverlapDetector:
+    """Keeps a site's ``SeenExamples`` of each run."""
 
     def __init__(self, folder: Path | None) -> None:
         """folder: None if the site keeps nothing across restarts."""
@@ -139,18 +141,18 @@ class Overlap:
             if file.stem != but and (memory := self._load(file.stem)).trained:
                 self._store(file.stem, memory.model_copy(update={"trained": [], "untouched": []}))
 
-    def _load(self, run_id: str) -> Memory:
+    def _load(self, run_id: str) -> SeenExamples:
         if self._folder is None:
-            return Memory()
+            return SeenExamples()
         try:
-            return Memory.model_validate_json((self._folder / f"{run_id}.json").read_bytes())
+            return SeenExamples.model_validate_json((self._folder / f"{run_id}.json").read_bytes())
         except FileNotFoundError:
-            return Memory()
+            return SeenExamples()
         except (OSError, ValueError):
-            return Memory(held_out="damaged")
+            return SeenExamples(held_out="damaged")
 
-    def _store(self, run_id: str, memory: Memory) -> None:
+    def _store(self, run_id: str, memory: SeenExamples) -> None:
         if self._folder is not None:
-            with trying_to(f"write to {self._folder}"):
+            with explain_os_errors(f"write to {self._folder}"):
                 make_folders(self._folder)
                 replace_file(self._folder / f"{run_id}.json", memory.model_dump_json())

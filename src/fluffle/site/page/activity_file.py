@@ -29,7 +29,7 @@ class Activity(NamedTuple):
 
 
 @contextmanager
-def showing(records: Path | None, activity: Callable[[], Activity]) -> Iterator[None]:
+def publish_activity(records: Path | None, activity: Callable[[], Activity]) -> Iterator[None]:
     """Inside this context, a thread keeps the file in this folder up to date."""
     if records is None:
         yield

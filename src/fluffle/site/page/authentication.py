@@ -12,7 +12,7 @@ import time
 from pathlib import Path
 
 from fluffle.base.key_file import private_key
-from fluffle.base.output_files import trying_to
+from fluffle.base.output_files import explain_os_errors
 from fluffle.site.setup.folder import PAGE_KEY
 
 #: How long a token holds, in seconds. A browser can restore a closed tab with its token.
@@ -36,7 +36,7 @@ class Access:
 
     def renew_link(self) -> None:
         """End the present link, and make the next one."""
-        with trying_to(f"store a key in {self._file}"):
+        with explain_os_errors(f"store a key in {self._file}"):
             self._file.unlink(missing_ok=True)
             private_key(self._file)
 
@@ -56,7 +56,7 @@ class Access:
         return is_token or _is_same(given, self._secret())
 
     def _secret(self) -> str:
-        with trying_to(f"use the key in {self._file}"):
+        with explain_os_errors(f"use the key in {self._file}"):
             return private_key(self._file).hex()
 
 

@@ -14,7 +14,7 @@ from fluffle.base.errors import UserError, printable
 from fluffle.schemas.study.proposals import MAX_USES, Sha256
 from fluffle.schemas.tables.columns import has_files
 from fluffle.site.page.activity_file import activity_in
-from fluffle.site.page.results import RunResults
+from fluffle.site.page.results import SiteRunResults
 from fluffle.site.setup.folder import SiteFolder
 from fluffle.site.studies import review as parts
 from fluffle.site.studies.approval import (
@@ -26,8 +26,8 @@ from fluffle.site.studies.approval import (
     studies_of,
 )
 from fluffle.site.studies.proposal_diff import CHANGED_FILES, CHANGES
-from fluffle.site.studies.review import column_cells, visible
-from fluffle.site.studies.withheld_errors import Failures
+from fluffle.site.studies.review import column_cells, escape_unprintable
+from fluffle.site.studies.withheld_errors import WithheldErrors
 from fluffle.tabular.json import as_json_object
 
 #: How the headings begin that the page shows at once. It folds the others away.
@@ -82,7 +82,7 @@ def overview(folder: Path) -> dict[str, Any]:
                 "name": one.kept.study.name,
                 "state": one.kept.shown_state,
                 "only_validates": one.kept.only_validates,
-                "error_count": len(Failures(one.stored).of(one.kept.sha256)),
+                "error_count": len(WithheldErrors(one.stored).of(one.kept.sha256)),
                 "purpose": printable(one.kept.study.purpose, 100),
             }
             for one in reversed(studies)
@@ -135,11 +135,15 @@ def _checked(study: SiteStudy, inputs: Inputs) -> dict[str, Any]:
     if has_files(study.kept.study.columns):
         from fluffle.worker.files.scans.previews import slices_of
 
-        slices = [{"caption": visible(text), "source": png} for text, png in slices_of(fit)]
+        slices = [
+            {"caption": escape_unprintable(text), "source": png} for text, png in slices_of(fit)
+        ]
     return {
-        "lines": [*map(visible, [fit.verdict, *fit.notes])],
-        "columns": [{"fits": one.fits, "text": visible(one.text)} for one in fit.columns],
-        "faults": [visible(fault) for one in fit.columns for fault in one.faults],
+        "lines": [*map(escape_unprintable, [fit.verdict, *fit.notes])],
+        "columns": [
+            {"fits": one.fits, "text": escape_unprintable(one.text)} for one in fit.columns
+        ],
+        "faults": [escape_unprintable(fault) for one in fit.columns for fault in one.faults],
         "slices": slices,
     }
 
@@ -152,7 +156,7 @@ def _shown(study: SiteStudy) -> dict[str, Any]:
     offer = None
     if study.earlier and (approval := study.earlier.approval):
         offer = {"like": approval.study, "data": approval.data, "text": review.parts.pop(OFFER)[0]}
-    results = RunResults(study)
+    results = SiteRunResults(study)
     return {
         "state": kept.shown_state,
         "first": [heading for heading in review.parts if heading.startswith(_FIRST)],
@@ -162,12 +166,12 @@ def _shown(study: SiteStudy) -> dict[str, Any]:
         "has_files": has_files(kept.study.columns),
         "progress": _checks.get(kept.sha256, ""),
         "review": asdict(review),
-        "columns": [[*map(visible, column_cells(one))] for one in kept.study.columns],
+        "columns": [[*map(escape_unprintable, column_cells(one))] for one in kept.study.columns],
         "data": (kept.decision and kept.decision.data) or study.site.data,
         "trainings": 0 if kept.only_validates else kept.asked,  # the role that the page shows
         "evaluations": kept.default_evaluations,
         "report": asdict(study.report()),
-        "is_intact": not study.outflow.damage,
+        "is_intact": not study.disclosures.damage,
         "results": [*map(as_json_object, results.by_run())],
         "summaries": [*map(as_json_object, results.summaries())],
         "errors": [one._asdict() for one in study.errors()],

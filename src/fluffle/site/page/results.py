@@ -9,20 +9,20 @@ from typing import Any
 
 from fluffle.schemas.study.allowed_variation import single_terms, term_or_default
 from fluffle.schemas.tables.task_and_partition import VALIDATORS
-from fluffle.site.measurements.contribution import shown
+from fluffle.site.measurements.contribution import format_metric
 from fluffle.site.measurements.local_baseline import Comparison
 from fluffle.site.service.model_store import MODELS, stored_report
 from fluffle.site.studies.approval import SiteStudy
-from fluffle.site.studies.review import visible
+from fluffle.site.studies.review import escape_unprintable
 from fluffle.site.studies.scope_text import words_for
 from fluffle.tabular.table import PrintedTable
 
 
-class RunResults:
+class SiteRunResults:
     """Reads the stored models' reports, and the assessments in the audit log."""
 
     def __init__(self, study: SiteStudy) -> None:
-        self._logged = study.outflow.studies[study.kept.sha256]
+        self._logged = study.disclosures.studies[study.kept.sha256]
         # The audit log has a run's settings, but not all that its organiser has promised.
         unlogged = (VALIDATORS, "privacy.", "secure_aggregation.")
         self._keys = [key for key in study.kept.study.varies if not key.startswith(unlogged)]
@@ -66,10 +66,11 @@ class RunResults:
             counts = [str(one["version"]), str(one.get("held_out_examples") or "–")]
             values = {name: one["metrics"].get(name) for name in names}
             metrics = [
-                "–" if value is None else shown(name, value) for name, value in values.items()
+                "–" if value is None else format_metric(name, value)
+                for name, value in values.items()
             ]
-            rows.append(map(visible, [one["run_id"], *varied, *counts, *metrics]))
-        return PrintedTable.from_rows(map(visible, heads), rows, title, notes)
+            rows.append(map(escape_unprintable, [one["run_id"], *varied, *counts, *metrics]))
+        return PrintedTable.from_rows(map(escape_unprintable, heads), rows, title, notes)
 
 
 def _result(folder: Path, report: Mapping[str, Any], comparison: Comparison | None) -> PrintedTable:
@@ -81,7 +82,7 @@ def _result(folder: Path, report: Mapping[str, Any], comparison: Comparison | No
     else:
         metrics = {name: value for name, value in report["metrics"].items() if value is not None}
         heads = ("", "federated")
-        rows = [(name, shown(name, value)) for name, value in metrics.items()]
+        rows = [(name, format_metric(name, value)) for name, value in metrics.items()]
         notes.append("With [alone] in its policy, the site also trains alone, and compares both.")
     title = f"Run {report['run_id']}, version {report['version']}, on this site's held-out examples"
     return PrintedTable.from_rows(heads, rows, title, notes)

@@ -6,10 +6,12 @@ from collections.abc import Iterator
 from decimal import Decimal
 
 from fluffle.schemas.wire.auc_bins import MAX_BINS
-from fluffle.site.policy.rules import Leaving, SitePolicy
+from fluffle.site.policy.rules import AllowedNames, SitePolicy
 
 
-def what_leaves(policy: SitePolicy, trains: bool = True, variates: bool = True) -> Iterator[str]:
+def disclosure_lines(
+    policy: SitePolicy, trains: bool = True, variates: bool = True
+) -> Iterator[str]:
     """Yields a line for each kind of message, and for each limit.
 
     trains: False for a site that only validates. variates: whether a run may use SCAFFOLD.
@@ -36,7 +38,7 @@ def _of_trainings(policy: SitePolicy, variates: bool) -> Iterator[str]:
         yield f"  only masked for the helper {policy.helper.key}"
     if variates and policy.helper is None and not policy.objection_to_variates():
         yield "  in runs of SCAFFOLD, also a control variate, without clipping or noise"
-    trained = policy.metrics or Leaving(may_leave=() if policy.privacy else ("*",))
+    trained = policy.metrics or AllowedNames(may_leave=() if policy.privacy else ("*",))
     yield f"results of a training: {_names(trained, 'metrics')}"
 
 
@@ -66,7 +68,7 @@ def _of_statistics(policy: SitePolicy) -> Iterator[str]:
     if allowed := policy.statistics:
         yield f"statistics: counts, means and deviations of {_names(allowed, 'columns')}"
         if allowed.category_names:
-            columns = _names(Leaving(may_leave=allowed.category_names), "columns")
+            columns = _names(AllowedNames(may_leave=allowed.category_names), "columns")
             yield f"  and the frequent words of {columns}"
         yield f"  with noise of {allowed.noise:g} examples; no count below {allowed.min_count}"
     else:
@@ -83,7 +85,7 @@ def _of_work(policy: SitePolicy) -> Iterator[str]:
         yield f"traffic: at most {limit:,} {key.replace('_', ' ')}"
 
 
-def what_code_reaches(sandbox: bool) -> str:
+def describe_isolation(sandbox: bool) -> str:
     """Returns one sentence about the isolation of a task's code."""
     if sandbox:
         return "The code runs in the sandbox: it has no network, and cannot see the site's folder."
@@ -93,7 +95,7 @@ def what_code_reaches(sandbox: bool) -> str:
     )
 
 
-def _names(allowed: Leaving, noun: str) -> str:
+def _names(allowed: AllowedNames, noun: str) -> str:
     if "*" in allowed.may_leave:
         return f"all {noun}"
     return f"the {noun} {', '.join(allowed.may_leave)}" if allowed.may_leave else f"no {noun}"

@@ -12,7 +12,7 @@ from fluffle.schemas import Plan
 from fluffle.schemas.experiment import EvaluationTable
 
 
-class Decided(Enum):
+class Authority(Enum):
     """Who decides what an input does to the things that leave a site."""
 
     #: A study runs only with the approved value, or with one that protects more.
@@ -30,7 +30,7 @@ INPUTS = {
     name: decided
     for decided, names in {
         # In plan.task, a run chooses the columns' scales once, within the approved ranges.
-        Decided.BY_APPROVAL: """
+        Authority.BY_APPROVAL: """
             plan.task plan.partition plan.training plan.weights plan.update plan.asks
             secure.helper_key secure.min_clients secure.max_weight secure.signed
             header.experiment header.task_sha256 header.study_sha256 header.promise
@@ -39,15 +39,15 @@ INPUTS = {
         """,
         # The run's seed still makes frozen and personal layers, like weights that it could send.
         # It is the task's seed, too, if neither the policy nor an approved study has one.
-        Decided.BY_SITE: "plan.seed plan.evaluation plan.devices plan.pause_s plan.stops_beyond",
-        Decided.WITHIN_LIMITS: """
+        Authority.BY_SITE: "plan.seed plan.evaluation plan.devices plan.pause_s plan.stops_beyond",
+        Authority.WITHIN_LIMITS: """
             global-model.tensors global-model.version global-model.attempt global-model.final
             global-model.run header.run_id header.run_started header.epoch header.version
             header.attempt header.answered header.takes_site_metrics
             header.best_follows header.best_version global-model.site_states header.resumed_from
             plan.sends plan.extras plan.bits plan.assessed_by secure.max_value secure.scale
         """,
-        Decided.NO_EFFECT: """
+        Authority.NO_EFFECT: """
             plan.residents plan.identity global-model.updates header.max_staleness header.verdicts
             header.plain_task_sha256 header.state_offer
             proposal.sites proposal.sent_at proposal.packages

@@ -141,7 +141,7 @@ class Code(Table):
     time_limit_s: Positive | None = None
 
 
-class Steps(Table):
+class RequiredSteps(Table):
     """What the site requires for updates: how strongly they are clipped, and how much noise they
     get.
     """
@@ -157,7 +157,7 @@ class Privacy(Table):
     delta: Annotated[float, Field(gt=0, lt=1)] = 1e-5
 
 
-class Leaving(Table):
+class AllowedNames(Table):
     """The tensors or metrics that may be sent, as patterns for their names, such as ``loss``."""
 
     may_leave: Annotated[tuple[str, ...], Field(strict=False)] = ("*",)
@@ -167,7 +167,7 @@ class Leaving(Table):
         return _matches(name, self.may_leave)
 
 
-class SharedEvaluation(Leaving):
+class SharedEvaluation(AllowedNames):
     """The metrics of held-out examples that may be sent."""
 
     #: With fewer held-out examples, nothing is sent.
@@ -178,7 +178,7 @@ class SharedEvaluation(Leaving):
     intervals: bool = False
 
 
-class SharedStatistics(Leaving):
+class SharedStatistics(AllowedNames):
     """The columns whose statistics may be sent."""
 
     #: The columns whose frequent words may be sent, although the task's code does not list them.
@@ -193,14 +193,14 @@ class SharedStatistics(Leaving):
         return _matches(column, self.category_names)
 
 
-class Alone(Table):
+class LocalBaseline(Table):
     """After a run, the site trains without the others, for its own report. Nothing is sent."""
 
     #: Default: as many as the run has versions.
     turns: PositiveInt | None = None
 
 
-class Numbers(Table):
+class MetricLimits(Table):
     """Limits for the metrics of trainings and of held-out examples."""
 
     #: Significant digits.
@@ -277,14 +277,14 @@ class SitePolicy(Table):
     tasks: Tasks | None = None
     studies: ProposedStudies = ProposedStudies()
     code: Code = Code()
-    steps: Steps = Steps()
+    steps: RequiredSteps = RequiredSteps()
     privacy: Privacy | None = None
-    tensors: Leaving = Leaving()
-    metrics: Leaving | None = None
+    tensors: AllowedNames = AllowedNames()
+    metrics: AllowedNames | None = None
     evaluation: SharedEvaluation | None = None
     statistics: SharedStatistics | None = None
-    alone: Alone | None = None
-    numbers: Numbers = Numbers()
+    alone: LocalBaseline | None = None
+    numbers: MetricLimits = MetricLimits()
     data: Data = Data()
     helper: Helper | None = None
     hours: Hours | None = None
@@ -352,7 +352,7 @@ class SitePolicy(Table):
         about = "SCAFFOLD sends a control variate, which is neither clipped nor gets noise"
         if self.privacy is not None:
             return f"{about}, and the policy has [privacy]"
-        needs_naming = self.steps != Steps() and "tensors" not in self.model_fields_set
+        needs_naming = self.steps != RequiredSteps() and "tensors" not in self.model_fields_set
         if needs_naming or not self.tensors.allows("control/0"):
             return (
                 f'{about}. To allow this, add "control/*" to may_leave of the policy\'s [tensors]'
@@ -431,7 +431,7 @@ class OpenPolicy(SitePolicy):
     a certain helper.
     """
 
-    numbers: Numbers = Numbers(digits=17, largest=MAX_METRIC, per_message=MAX_METRICS)
+    numbers: MetricLimits = MetricLimits(digits=17, largest=MAX_METRIC, per_message=MAX_METRICS)
 
     def objection_to(self, plan: Plan) -> str:
         """Returns "", because this policy allows every plan."""

@@ -6,7 +6,7 @@ import logging
 
 import numpy as np
 
-from fluffle.base.errors import contained, describe
+from fluffle.base.errors import describe, reraise_if_fatal
 from fluffle.broker import Closed
 from fluffle.schemas import ClientUpdate, GlobalModel, Plan
 from fluffle.schemas.study.assessment import Assessment, Findings
@@ -15,9 +15,9 @@ from fluffle.site.measurements.study_findings import findings_of
 from fluffle.site.policy.rules import SitePolicy
 from fluffle.site.service.context import SiteContext
 from fluffle.site.service.personal_states import state_for
-from fluffle.site.studies.approved_usage import mark_of
+from fluffle.site.studies.approved_usage import approval_fields
 from fluffle.site.training_process.process import Interrupted
-from fluffle.site.training_process.trainer_proxy import ChildTrainer
+from fluffle.site.training_process.trainer_proxy import TrainerProxy
 from fluffle.worker.services.model_receiver import ReceivedModel
 from fluffle.worker.tasks.task_hash_check import OtherTask
 from fluffle.worker.training.interface import Scope
@@ -51,7 +51,7 @@ def answer_assessment(site: SiteContext, received: ReceivedModel, version: int) 
         if whole is None or whole.model.run != request.run:
             return
         if gate.choice and gate.choice.approval:  # a failure, too, can tell something
-            about |= mark_of(gate.choice.approval)
+            about |= approval_fields(gate.choice.approval)
         findings = _measure(site, whole.model, version, validates)
     except (Withheld, OtherTask, Interrupted) as why:
         if isinstance(why, OtherTask):  # such as a table that no longer fits
@@ -60,7 +60,7 @@ def answer_assessment(site: SiteContext, received: ReceivedModel, version: int) 
     except Closed:
         raise
     except BaseException as error:
-        _log.warning(f"version {version} cannot be measured: {describe(contained(error))}")
+        _log.warning(f"version {version} cannot be measured: {describe(reraise_if_fatal(error))}")
         site.keep_failure("assessment", error)
         findings = Findings(why_no_metrics=_FAILED)
     run = request.run
@@ -108,7 +108,7 @@ def _measure(site: SiteContext, model: GlobalModel, version: int, validates: boo
         raise Withheld("the site may have trained on examples that it now holds out")
     marks = site.marks(plan)
     scope = Scope(version, at_site=True, state=state)
-    trainer = ChildTrainer(site.task, plan)
+    trainer = TrainerProxy(site.task, plan)
     findings = findings_of(trainer, model.tensors, scope, marks, site.gate.policy)
     is_whole = validates and marks is not None and np.isin(marks.training, marks.test).all()
     return findings.model_copy(update={"validates": validates, "is_whole": bool(is_whole)})

@@ -6,14 +6,14 @@ import logging
 from functools import partial
 from pathlib import Path
 
-from fluffle.base.errors import contained, describe
+from fluffle.base.errors import describe, reraise_if_fatal
 from fluffle.broker import Closed, Recalled
 from fluffle.schemas import GlobalModel, UserError
 from fluffle.schemas.wire.headers import BEST_TENSORS
 from fluffle.site.service.context import SiteContext
-from fluffle.site.service.model_store import KeptModel
+from fluffle.site.service.model_store import ModelStore
 from fluffle.site.service.personal_states import state_for
-from fluffle.site.training_process.trainer_proxy import ChildTrainer
+from fluffle.site.training_process.trainer_proxy import TrainerProxy
 from fluffle.worker.services.model_receiver import ReceivedModel
 from fluffle.worker.tasks.task_hash_check import OtherTask
 from fluffle.worker.training.interface import Scope
@@ -26,24 +26,26 @@ def keep_best_version(
 ) -> None:
     """received: the last version, whose message has the best one. Nothing leaves the site."""
     last = received.model
-    if not KeptModel(folder, last).lacks_best() or site.gate.policy.objection_to(last.plan):
+    if not ModelStore(folder, last).lacks_best() or site.gate.policy.objection_to(last.plan):
         return
     try:
         site.choose_task(last.plan)
         whole = site.with_weights(received)
         if whole is None or whole.model.version != last.version:
             raise UserError("its download did not end")
-        file = _store(site, whole.model, version, KeptModel(folder, whole.model))
+        file = _store(site, whole.model, version, ModelStore(folder, whole.model))
         _log.info(f"the best version, {version}, is stored in {file}")
     except (OtherTask, Recalled):
         pass  # the site has refused this run
     except Closed:
         raise
     except BaseException as error:
-        _log.warning(f"the best version, {version}, was not stored: {describe(contained(error))}")
+        _log.warning(
+            f"the best version, {version}, was not stored: {describe(reraise_if_fatal(error))}"
+        )
 
 
-def _store(site: SiteContext, last: GlobalModel, version: int, kept: KeptModel) -> Path:
+def _store(site: SiteContext, last: GlobalModel, version: int, kept: ModelStore) -> Path:
     prefix = "" if version == last.version else BEST_TENSORS
     weights = {k.removeprefix(prefix): a for k, a in last.tensors.items() if k.startswith(prefix)}
     if not weights:
@@ -51,5 +53,5 @@ def _store(site: SiteContext, last: GlobalModel, version: int, kept: KeptModel) 
     plan = site.task_choice.own_plan(last.plan)
     state = state_for(site.states, last, site.client)
     scope = Scope(version, at_site=True, state=state)
-    metrics, _ = ChildTrainer(site.task, plan).evaluate(weights, scope)
+    metrics, _ = TrainerProxy(site.task, plan).evaluate(weights, scope)
     return kept.add_best(partial(site.task.ask, plan), state, version, weights, metrics)

@@ -8,14 +8,14 @@ from dataclasses import replace
 from fluffle.schemas import Plan
 from fluffle.schemas.tables.columns import scales_of
 from fluffle.site.gate.gate import Gate
-from fluffle.site.measurements.train_test_overlap import Overlap
+from fluffle.site.measurements.train_test_overlap import OverlapDetector
 from fluffle.site.service.run_provenance import run_record
-from fluffle.site.studies.task_choice import Choice, TaskChoice
-from fluffle.site.studies.withheld_errors import Failures, Work
-from fluffle.site.training_process.launcher import Launches
+from fluffle.site.studies.task_choice import ChosenTask, TaskChoice
+from fluffle.site.studies.withheld_errors import WithheldErrors, Work
+from fluffle.site.training_process.launcher import Launcher
 from fluffle.site.training_process.process import ChildLost, Interrupted, TaskFailed
-from fluffle.site.training_process.protocol import Describe, MarkRows, RowMarks, Source
-from fluffle.site.training_process.task_proxy import Ask, SiteTask, Supervisor
+from fluffle.site.training_process.protocol import Describe, MarkRows, RowMarks, TaskSource
+from fluffle.site.training_process.task_proxy import Ask, Supervisor, TaskProxy
 from fluffle.worker.services.client_state_store import ClientStates
 from fluffle.worker.services.model_receiver import ReceivedModel, with_weights
 from fluffle.worker.services.shutdown import Shutdown
@@ -23,7 +23,7 @@ from fluffle.worker.tasks.task_hash_check import OtherTask
 
 
 class SiteContext(Supervisor):
-    """A site's name, gate and kept state, and the task that it has chosen. ``ResidentService``
+    """A site's name, gate and kept state, and the task that it has chosen. ``SiteService``
     explains the arguments.
     """
 
@@ -34,9 +34,9 @@ class SiteContext(Supervisor):
         task_choice: TaskChoice,
         states: ClientStates,
         secret: bytes,
-        launches: Launches,
-        overlap: Overlap,
-        failures: Failures | None,
+        launches: Launcher,
+        overlap: OverlapDetector,
+        failures: WithheldErrors | None,
     ) -> None:
         self._failures = failures
         self.overlap = overlap
@@ -79,23 +79,23 @@ class SiteContext(Supervisor):
             self.task = self._task_for(choice)
 
     def keep_failure(
-        self, during: Work, error: BaseException, choice: Choice | None = None
+        self, during: Work, error: BaseException, choice: ChosenTask | None = None
     ) -> None:
         """Store an error of a study, for the site's people. choice: that of a second task."""
         choice = choice or self.gate.choice
         if self._failures is not None and choice is not None and choice.approval is not None:
             self._failures.keep(choice.approval.study, choice.run.run_id, during, error)
 
-    def second_task(self, choice: Choice | None) -> SiteTask:
+    def second_task(self, choice: ChosenTask | None) -> TaskProxy:
         """Returns a task beside that of a run. The caller closes it."""
         if self._launches.launch.launcher:  # a second job might wait for the end of the first
             self.task.close()
         return self._task_for(choice)
 
-    def _task_for(self, choice: Choice | None) -> SiteTask:
+    def _task_for(self, choice: ChosenTask | None) -> TaskProxy:
         """Returns a task without a child. None: the site's own task."""
         source = choice.source if choice else self.task_choice.own
-        return SiteTask(source, self._launches, lambda: self.gate.policy, self)
+        return TaskProxy(source, self._launches, lambda: self.gate.policy, self)
 
     def hold_out_everything(self) -> None:
         """Let the chosen task test on all examples, until ``drop_task``."""
@@ -107,7 +107,7 @@ class SiteContext(Supervisor):
         self.task = self._task_for(self.gate.choice)
 
     def marks(self, plan: Plan) -> RowMarks | None:
-        """Returns None if the task cannot list its examples. Raises: as ``SiteTask.ask``."""
+        """Returns None if the task cannot list its examples. Raises: as ``TaskProxy.ask``."""
         try:
             return self.task.ask(plan, MarkRows(salt=""))
         except ChildLost:
@@ -143,7 +143,7 @@ class SiteContext(Supervisor):
         if not self.task_choice.is_still_allowed():
             raise Interrupted("the study is no longer approved")
 
-    def on_start(self, source: Source, sandbox: bool) -> None:
+    def on_start(self, source: TaskSource, sandbox: bool) -> None:
         """See ``Supervisor``."""
         about = {"study": source.study} if source.study else {}
         if launcher := self._launches.launch.launcher:

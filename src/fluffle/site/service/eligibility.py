@@ -8,15 +8,15 @@ from contextlib import suppress
 from fluffle.base.errors import describe
 from fluffle.broker import Envelope, Recalled
 from fluffle.schemas import GlobalModel, UserError
-from fluffle.schemas.tables.algorithms import state_of
+from fluffle.schemas.tables.algorithms import clients_keep_state
 from fluffle.site.service.context import SiteContext
 from fluffle.site.service.counted_states import LOST_STATE
 from fluffle.site.service.membership import Membership
-from fluffle.site.service.participation import Participation, turn_for, why_unloaded
+from fluffle.site.service.participation import Participation, load_failure_reason, turn_for
 from fluffle.site.service.personal_states import state_for
 from fluffle.site.service.state_machine import TIMEOUTS_S, Event, SiteStateMachine
 from fluffle.site.training_process.process import ChildLost, Interrupted, NotStarted
-from fluffle.worker.services.model_receiver import ReceivedModel, tell_unable
+from fluffle.worker.services.model_receiver import ReceivedModel, report_cannot_join
 from fluffle.worker.services.turn_answers import failed_update
 from fluffle.worker.tasks.task_hash_check import OtherTask
 
@@ -77,7 +77,7 @@ class Eligibility:
             self._machine.move("join", model)
             part = self._membership.join(received)
         # Error feedback can begin anew, but a strategy's state has its sum at the aggregator.
-        needs_state = state_of(model.plan.asks, None, None)
+        needs_state = clients_keep_state(model.plan.asks, None, None)
         if needs_state and state_for(self._site.states, model, self._client) is None:
             self._decline_and_wait(model, LOST_STATE)
             return None
@@ -137,7 +137,7 @@ class Eligibility:
         self._membership.end_part()
         self._site.drop_task()
         self._decline(
-            model, describe(error) if isinstance(error, OtherTask) else why_unloaded(error)
+            model, describe(error) if isinstance(error, OtherTask) else load_failure_reason(error)
         )
         # A proposal may still be on its way, and its approval takes a person.
         awaits_study = isinstance(error, OtherTask) and self._site.task_choice.has_only_studies
@@ -152,7 +152,7 @@ class Eligibility:
         """Tell a leader once why this site sends no updates: for its log, and for the ledger."""
         if not self._machine.decline(model, why):
             return
-        tell_unable(self._gate, model.run, self._client, why)
+        report_cannot_join(self._gate, model.run, self._client, why)
         if not model.asks_for_weights:
             turn = turn_for(self._client, model)
             failed = failed_update(turn, self._client, model.version, UserError(why))

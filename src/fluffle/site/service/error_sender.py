@@ -7,13 +7,13 @@ import time
 from fluffle.schemas.study.proposals import ReleasedError
 from fluffle.site.gate.budgets import HOUR_S
 from fluffle.site.gate.gate import Gate
-from fluffle.site.studies.withheld_errors import Failures
+from fluffle.site.studies.withheld_errors import WithheldErrors
 
 
-class ReleaseDesk:
+class ErrorSender:
     """Passes releases on to the audit log and the gate. The log tells what has left already."""
 
-    def __init__(self, gate: Gate, failures: Failures) -> None:
+    def __init__(self, gate: Gate, failures: WithheldErrors) -> None:
         self._gate = gate
         self._failures = failures
         lines = [entry for entry in gate.recorded("release", "sending") if "error" in entry]

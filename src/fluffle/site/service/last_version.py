@@ -8,19 +8,19 @@ from datetime import datetime
 from functools import partial
 from pathlib import Path
 
-from fluffle.base.errors import contained, describe
+from fluffle.base.errors import describe, reraise_if_fatal
 from fluffle.broker import Closed, Recalled
 from fluffle.schemas import Plan, UserError
 from fluffle.schemas.messages import ModelNotice
 from fluffle.site.measurements.held_out_metrics import measure
-from fluffle.site.measurements.local_baseline import Candidate, Comparison, compared
-from fluffle.site.policy.rules import Alone
+from fluffle.site.measurements.local_baseline import Candidate, Comparison, compare_models
+from fluffle.site.policy.rules import LocalBaseline
 from fluffle.site.service.context import SiteContext
-from fluffle.site.service.model_store import KeptModel
+from fluffle.site.service.model_store import ModelStore
 from fluffle.site.service.participation import Participation
 from fluffle.site.service.personal_states import state_for
 from fluffle.site.training_process.process import Interrupted
-from fluffle.site.training_process.trainer_proxy import ChildTrainer
+from fluffle.site.training_process.trainer_proxy import TrainerProxy
 from fluffle.worker.services.model_receiver import ReceivedModel
 from fluffle.worker.tasks.task_hash_check import OtherTask
 from fluffle.worker.training.interface import Job, Scope
@@ -40,7 +40,7 @@ def keep_last_version(
     plan = model.plan
     if not plan.admits(site.client) or site.gate.policy.objection_to(plan):
         return
-    kept = KeptModel(folder, model) if folder else None
+    kept = ModelStore(folder, model) if folder else None
     is_wanted = kept is not None and not kept.is_stored()
     compares = kept is not None and bool(site.gate.policy.alone) and not kept.is_compared()
     if not (is_wanted or compares or (part and site.gate.policy.evaluation)):
@@ -57,7 +57,7 @@ def keep_last_version(
         plan = site.task_choice.own_plan(plan)
         state = state_for(site.states, model, site.client)
         scope = Scope(model.version, at_site=True, state=state)
-        measured = measure(ChildTrainer(site.task, plan), model.tensors, scope, site.gate.policy)
+        measured = measure(TrainerProxy(site.task, plan), model.tensors, scope, site.gate.policy)
         measured = measured._replace(overlap=site.overlap.finding)
         if part:
             part.contribution.measured_last(measured.metrics)
@@ -69,7 +69,7 @@ def keep_last_version(
             _log.info(f"version {model.version} is stored in {file}; {measured}")
         if kept is not None and compares:
             lacking = "the comparison with training alone"
-            kept.add(_compared(site, plan, Candidate(model.tensors, scope)))
+            kept.add(_compare_with_alone(site, plan, Candidate(model.tensors, scope)))
             _log.info(f"the report in {kept.folder} now compares both models")
     except (OtherTask, Recalled):
         pass  # the site has refused this run
@@ -78,24 +78,26 @@ def keep_last_version(
     except BaseException as error:
         _log.warning(
             f"{lacking} was not stored, and the site tries again when it is restarted: "
-            f"{describe(contained(error))}"
+            f"{describe(reraise_if_fatal(error))}"
         )
 
 
-def _compared(site: SiteContext, plan: Plan, federated: Candidate) -> Comparison:
+def _compare_with_alone(site: SiteContext, plan: Plan, federated: Candidate) -> Comparison:
     """Train alone, and compare both models. Raises: UserError; the errors of the task."""
     versions = federated.scope.version
-    turns = (site.gate.policy.alone or Alone()).turns or max(1, versions)
+    turns = (site.gate.policy.alone or LocalBaseline()).turns or max(1, versions)
     _log.info(f"training alone for {turns:,} turns, of which nothing is sent")
-    trainer = ChildTrainer(site.task, plan, alone=True)
-    check = partial(_check_may_go_on, site)
+    trainer = TrainerProxy(site.task, plan, alone=True)
+    check = partial(_check_interrupted, site)
     job = Job(site.client, 0)
     own = train_alone(trainer, trainer.initial(), job, turns, versions, check)
     alone = Candidate(own.tensors, replace(federated.scope, state=own.state))
-    return compared(trainer, federated, alone, turns, check, site.overlap.finding, site.marks(plan))
+    return compare_models(
+        trainer, federated, alone, turns, check, site.overlap.finding, site.marks(plan)
+    )
 
 
-def _check_may_go_on(site: SiteContext) -> None:
+def _check_interrupted(site: SiteContext) -> None:
     """Raises: Interrupted if the site must end its training alone."""
     hours = site.gate.policy.hours
     site.check_start()

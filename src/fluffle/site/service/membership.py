@@ -17,7 +17,7 @@ _log = logging.getLogger(__name__)
 
 
 class Membership:
-    """Knows the run in which the site takes part. ``ResidentService`` explains the arguments."""
+    """Knows the run in which the site takes part. ``SiteService`` explains the arguments."""
 
     def __init__(
         self, site: SiteContext, stay: bool, on_turn: Callable[[Message | None], None]
@@ -47,7 +47,7 @@ class Membership:
                 f"run {run_id} describes simulated devices ([devices]). Sites have real "
                 "devices, so this site ignores the description."
             )
-        part.hear_verdicts(model, headers)
+        part.read_verdicts(model, headers)
         self._tell_joined(part, model.run)
         return part
 
@@ -55,7 +55,7 @@ class Membership:
         """Read the model's verdicts. If the run has a new leader, join this one, too."""
         model, headers = received
         if self._part is not None:
-            self._part.hear_verdicts(model, headers)
+            self._part.read_verdicts(model, headers)
         if self._leader != model.run and (part := self.part_in(model)):
             self._tell_joined(part, model.run)
 

@@ -24,11 +24,11 @@ from pydantic import TypeAdapter
 
 from fluffle.base.durable_files import make_folders, replace_file
 from fluffle.base.errors import printable
-from fluffle.base.output_files import trying_to
+from fluffle.base.output_files import explain_os_errors
 from fluffle.schemas import GlobalModel, Tensors, tensors_sha256
 from fluffle.schemas.messages import ModelNotice
 from fluffle.schemas.tensors import model_groups
-from fluffle.site.measurements.contribution import Contribution, shown
+from fluffle.site.measurements.contribution import Contribution, format_metric
 from fluffle.site.measurements.held_out_metrics import HeldOut
 from fluffle.site.measurements.local_baseline import Comparison
 from fluffle.site.training_process.copy_model_files import copy_model
@@ -55,7 +55,7 @@ _LOADS = {
 }
 
 
-class KeptModel:
+class ModelStore:
     """The place of one run's last version at a site."""
 
     def __init__(self, models: Path, model: GlobalModel) -> None:
@@ -92,11 +92,13 @@ class KeptModel:
         metrics: Mapping[str, float],
     ) -> Path:
         """Write the best version, and add it to the report; returns its file."""
-        with trying_to(f"write the model to {self.folder}"):
+        with explain_os_errors(f"write the model to {self.folder}"):
             request = Save(weights=model_groups(weights), state=state, is_best=True)
             file = self.folder / copy_model(ask, request, self.folder).name
         facts = {"version": version, "file": file.name, "metrics": _finite(metrics)}
-        values = "".join(f", {name} {shown(name, value)}" for name, value in metrics.items())
+        values = "".join(
+            f", {name} {format_metric(name, value)}" for name, value in metrics.items()
+        )
         # A notice of this message has one hash for both versions.
         more = {_BEST: facts, "message_sha256": tensors_sha256(self._model.tensors)}
         self._extend(more, [f"The run's best version is {version}: {file.name}{values}"])
@@ -104,7 +106,7 @@ class KeptModel:
 
     def _extend(self, more: dict[str, Any], lines: list[str]) -> None:
         facts = self._report() | more
-        with trying_to(f"write the report in {self.folder}"):
+        with explain_os_errors(f"write the report in {self.folder}"):
             text = (self.folder / _TEXT).read_text(encoding="utf-8")
             replace_file(self.folder / _TEXT, "\n".join([text, *lines, ""]))
             replace_file(self.folder / _REPORT, json.dumps(facts, indent=1) + "\n")
@@ -132,7 +134,7 @@ class KeptModel:
         state: what the site has kept from its trainings, such as personal layers. contribution:
         what the site has sent since it was started; None if it was away when the run ended.
         """
-        with trying_to(f"write the model to {self.folder}"):
+        with explain_os_errors(f"write the model to {self.folder}"):
             make_folders(self.folder)
             (self.folder / _REPORT).unlink(missing_ok=True)
             request = Save(weights=self._weights, state=state, is_best=False)
@@ -184,7 +186,7 @@ def _lines(facts: Mapping[str, Any], metrics: Mapping[str, float]) -> list[str]:
         ("columns", ", ".join(facts["columns"] or ())),
         ("classes", ", ".join(facts["classes"] or ())),
         ("held out", facts["held_out_examples"] and f"{facts['held_out_examples']:,} examples"),
-        *((name, shown(name, value)) for name, value in metrics.items()),
+        *((name, format_metric(name, value)) for name, value in metrics.items()),
     ]
     width = max(len(name) for name, _ in rows)
     return [f"{name:{width}}  {text}" for name, text in rows if text]

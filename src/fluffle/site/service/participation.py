@@ -7,22 +7,22 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-from fluffle.base.errors import contained, describe
+from fluffle.base.errors import describe, reraise_if_fatal
 from fluffle.base.sizes import human_bytes
 from fluffle.broker import Envelope
 from fluffle.schemas import Assignment, GlobalModel, Message, RunStamp, UserError
 from fluffle.schemas.decoded_headers import ModelHeaders
-from fluffle.schemas.messages import resident_update_id
+from fluffle.schemas.messages import site_update_id
 from fluffle.schemas.weights.rounded_model import as_received
 from fluffle.schemas.wire.headers import LOST_VERSION
 from fluffle.schemas.wire.rejection_reasons import REASONS
-from fluffle.schemas.wire.verdict_headers import COUNTED, loss_text
+from fluffle.schemas.wire.verdict_headers import COUNTED, lost_versions_text
 from fluffle.site.measurements.contribution import LOST, Contribution
-from fluffle.site.measurements.held_out_metrics import HeldOut, to_share
+from fluffle.site.measurements.held_out_metrics import HeldOut, shareable_evaluation
 from fluffle.site.service.context import SiteContext
 from fluffle.site.service.counted_states import CountedStates
 from fluffle.site.service.earlier import is_stale_without_verdict
-from fluffle.site.service.training import Training, train
+from fluffle.site.service.training import SiteTraining, train
 from fluffle.site.service.when_to_train import (
     NO_ATTEMPT,
     Attempt,
@@ -31,7 +31,15 @@ from fluffle.site.service.when_to_train import (
     needs_training,
 )
 from fluffle.site.training_process.process import ChildLost, Interrupted, NotStarted, TaskFailed
-from fluffle.worker.services.turn import Action, Fetch, Report, Submit, Train, drive, turn_of
+from fluffle.worker.services.turn import (
+    Action,
+    AwaitModel,
+    ReportFailure,
+    Submit,
+    TrainClient,
+    drive_turn,
+    turn_actions,
+)
 from fluffle.worker.services.turn_answers import failed_update
 
 _log = logging.getLogger(__name__)
@@ -45,7 +53,7 @@ class CannotLoad(UserError):
     """The site cannot read its data or its task. The aggregator has been told."""
 
 
-def why_unloaded(error: UserError) -> str:
+def load_failure_reason(error: UserError) -> str:
     """Returns what the aggregator hears if the task cannot be loaded."""
     if isinstance(error, NotStarted):
         return f"the site's job or sandbox did not start; {_DETAILS}"
@@ -56,7 +64,7 @@ def turn_for(client: str, model: GlobalModel) -> Assignment:
     """Returns the turn that a site gives itself for this model."""
     return Assignment(
         run=model.run,
-        assignment_id=resident_update_id(model.run.run_id, client, model.version, model.attempt),
+        assignment_id=site_update_id(model.run.run_id, client, model.version, model.attempt),
         client=client,
         turn=model.attempt + 1,
         version=model.version,
@@ -115,36 +123,36 @@ class Participation:
         try:
             self._site.task.open(own.plan)
         except (ChildLost, Interrupted) as error:
-            self._failed(turn, error)
+            self._handle_failure(turn, error)
             return True
         except UserError as error:
             self._site.keep_failure("loading", error)
-            self._report_failure(turn, why_unloaded(error))
+            self._report_failure(turn, load_failure_reason(error))
             raise CannotLoad(describe(error)) from error
         started = time.perf_counter()
         withheld = self.contribution.withheld
-        training: Training
+        training: SiteTraining
 
         def do(step: Action) -> Any:
             nonlocal training
             match step:
-                case Fetch():
+                case AwaitModel():
                     return as_received(own)
-                case Train():
+                case TrainClient():
                     try:
                         training = self._train(step)
                     except BaseException as error:  # the site skips only this version
-                        return contained(error)
+                        return reraise_if_fatal(error)
                     return training.update
                 case Submit() if is_approved(model):
                     self.share(model, training.of_global)
                     self._send(turn, training, started)
-                case Report(failure):
-                    self._failed(turn, failure)
+                case ReportFailure(failure):
+                    self._handle_failure(turn, failure)
 
         states = CountedStates(self._site.states, own, turn.client)
         is_new_state = own.plan.keeps_with_server and not states.is_saved()
-        drive(turn_of(turn), do)
+        drive_turn(turn_actions(turn), do)
         if is_new_state and self.contribution.withheld > withheld:
             states.drop()  # or the organiser could name it, and get what the policy has withheld
         return self.contribution.withheld == withheld
@@ -153,7 +161,7 @@ class Participation:
         """Add the models that have arrived to the contribution."""
         self.contribution.bytes_down += self._site.take_received()
 
-    def _train(self, step: Train) -> Training:
+    def _train(self, step: TrainClient) -> SiteTraining:
         self.count_received()
         training = train(self._site, step, self.contribution.bytes_down - self._reported_bytes)
         self._reported_bytes = self.contribution.bytes_down
@@ -162,7 +170,7 @@ class Participation:
             self.contribution.measured(metric, before, training.of_local[metric])
         return training
 
-    def _send(self, turn: Assignment, training: Training, started: float) -> None:
+    def _send(self, turn: Assignment, training: SiteTraining, started: float) -> None:
         before = self._newest_headers(turn.run)
         if size := self._submit(turn, training.update):
             self.contribution.add(training.update, size)
@@ -178,31 +186,33 @@ class Participation:
     def share(self, model: GlobalModel, measured: HeldOut) -> None:
         """Send a version's results on held-out examples, if the policy allows it."""
         newest = self._newest_headers(model.run)
-        if evaluation := to_share(measured, model, newest, self._site.client, self._gate.policy):
+        if evaluation := shareable_evaluation(
+            measured, model, newest, self._site.client, self._gate.policy
+        ):
             before = self._gate.bytes_up
             self._site.shutdown.submit(Envelope.of(evaluation))
             self.contribution.bytes_up += self._gate.bytes_up - before
 
-    def hear_verdicts(self, model: GlobalModel, headers: ModelHeaders) -> None:
+    def read_verdicts(self, model: GlobalModel, headers: ModelHeaders) -> None:
         """Log what this model says about this site's updates."""
         if headers.run_id != self.contribution.run_id:
             return
         if model.run != self._leader:
             self._leader = model.run
-            self._hear_of_loss(headers.resumed_from)
+            self._handle_lost_versions(headers.resumed_from)
         self._version = model.version
         for update_id, verdict in self.contribution.hear(headers.verdicts, model.version).items():
             self._gate.record("verdict", message_id=update_id, state=verdict)
             if verdict != COUNTED:
                 _warn_of_rejection(update_id, verdict)
 
-    def _hear_of_loss(self, resumed_from: int | None) -> None:
+    def _handle_lost_versions(self, resumed_from: int | None) -> None:
         self._lost_version = 0
         if resumed_from is None or resumed_from >= self._version:
             return
         self._lost_version = self._version
         self._answered = NO_ATTEMPT
-        why = loss_text(resumed_from, self._version)
+        why = lost_versions_text(resumed_from, self._version)
         _log.warning(why)
         self._gate.record(LOST, run_id=self.contribution.run_id, version=resumed_from, why=why)
         for update_id in self.contribution.lose_after(resumed_from):
@@ -220,7 +230,7 @@ class Participation:
                 version = entry.get("version", 0)
         return version
 
-    def _failed(self, turn: Assignment, error: BaseException) -> None:
+    def _handle_failure(self, turn: Assignment, error: BaseException) -> None:
         if isinstance(error, Interrupted):
             raise error
         self._site.keep_failure("training", error)

@@ -11,9 +11,9 @@ from fluffle.broker import Closed, Envelope
 from fluffle.schemas import Event, RunStamp, UserError
 from fluffle.schemas.hang_timeout import SITE_WARNING_S
 from fluffle.site.gate.gate import Gate
-from fluffle.worker.services.hang_watchdog import Patience, Watch
+from fluffle.worker.services.hang_watchdog import HangWatchdog, WarningTimeout
 from fluffle.worker.services.heartbeats import LONG_S, OFTEN_S
-from fluffle.worker.training.progress import Stretch, beating
+from fluffle.worker.training.progress import WorkPhase, track_progress
 
 _log = logging.getLogger(__name__)
 
@@ -23,7 +23,7 @@ _REMEDY = (
 )
 
 
-class Reports:
+class ProgressReporter:
     """Watches the work of a site's thread."""
 
     def __init__(
@@ -37,12 +37,12 @@ class Reports:
         self._stop = stop
         self._abandon = abandon
         self._run_id = ""
-        self._patience = Patience(SITE_WARNING_S, _REMEDY)
-        self._watch: Watch | None = None
+        self._patience = WarningTimeout(SITE_WARNING_S, _REMEDY)
+        self._watch: HangWatchdog | None = None
 
     @property
     def standstill(self) -> str:
-        """As ``Watch.standstill``."""
+        """As ``HangWatchdog.standstill``."""
         watch = self._watch
         return watch.standstill if watch else ""
 
@@ -50,7 +50,7 @@ class Reports:
     def is_queued(self) -> bool:
         """Whether the work waits for the job of the site's launcher."""
         watch = self._watch
-        return watch is not None and watch.pulse.stretch is Stretch.QUEUE
+        return watch is not None and watch.work_progress.phase is WorkPhase.QUEUE
 
     @contextmanager
     def during(self, run: RunStamp, version: int) -> Iterator[None]:
@@ -59,8 +59,8 @@ class Reports:
             self._run_id = run.run_id
             self._patience.forget()
         done = threading.Event()
-        with beating() as pulse:
-            watch = self._watch = Watch(pulse, f"version {version}", self._patience)
+        with track_progress() as work_progress:
+            watch = self._watch = HangWatchdog(work_progress, f"version {version}", self._patience)
             thread = threading.Thread(
                 target=self._report, args=(run, watch, done), name="reports", daemon=True
             )
@@ -77,22 +77,22 @@ class Reports:
         assert self._watch is not None, "only called during the work"
         self._watch.subject = f"version {version}"
 
-    def _report(self, run: RunStamp, watch: Watch, done: threading.Event) -> None:
+    def _report(self, run: RunStamp, watch: HangWatchdog, done: threading.Event) -> None:
         event = Event(run=run, kind="training", worker=self._client, client=self._client, slots=1)
         pause_s = LONG_S
         is_logged = False
         while not done.wait(pause_s):
             pause_s = OFTEN_S
             transfer = self._gate.progress()
-            stillness = watch.look(transfer)
+            stall_report = watch.look(transfer)
             if watch.standstill and self._stop.is_set():
                 self._leave(run)
                 return
             # A download that stands still is no work, so that a lost model is published again.
-            if watch.pulse.stretch is not Stretch.DOWNLOAD or transfer:
+            if watch.work_progress.phase is not WorkPhase.DOWNLOAD or transfer:
                 with suppress(Closed, UserError):  # the site's own thread meets the same error
                     is_logged |= self._gate.report(
-                        event, stillness, watch.without_computation(), is_logged, self.is_queued
+                        event, stall_report, watch.without_computation(), is_logged, self.is_queued
                     )
 
     def _leave(self, run: RunStamp) -> None:

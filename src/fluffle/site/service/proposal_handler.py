@@ -9,9 +9,15 @@ from typing import Any
 
 from fluffle.plugins.code_files import hashes_of
 from fluffle.schemas import RunStamp
-from fluffle.schemas.study.proposals import MAX_TOLD, Proposal, Retraction, Standing, Standings
+from fluffle.schemas.study.proposals import (
+    MAX_TOLD,
+    Proposal,
+    Retraction,
+    StudyStatus,
+    StudyStatuses,
+)
 from fluffle.site.gate.gate import Gate
-from fluffle.site.studies.store import KeptStudy, Studies
+from fluffle.site.studies.store import StoredStudy, StudyStore
 from fluffle.worker.tasks.task_hash_check import SHORT
 
 _log = logging.getLogger(__name__)
@@ -22,10 +28,10 @@ MAX_WAITING = 50
 _RETRACTED = "the proposal is retracted"
 
 
-class StudyDesk:
+class ProposalHandler:
     """Keeps a site's studies, its audit log and the organiser up to date with each other."""
 
-    def __init__(self, gate: Gate, studies: Studies, site: str) -> None:
+    def __init__(self, gate: Gate, studies: StudyStore, site: str) -> None:
         self._gate = gate
         self._studies = studies
         self._site = site
@@ -43,7 +49,7 @@ class StudyDesk:
         self._has_news = True
         known = self._studies.all()
         is_new = all(kept.sha256 != sha256 or kept.is_retracted for kept in known)
-        if is_new and (closed := self._closed(known)):
+        if is_new and (closed := self._why_closed(known)):
             self._gate.record("proposal", study=sha256, name=study.name, objection=closed)
             _log.warning(f"ignored the proposal of the study {study.name}: the site {closed}")
             return
@@ -109,17 +115,17 @@ class StudyDesk:
                 self._logged.add((decision.study, decision.decided_at))
                 _log.info(f"{decision.by} has {decision.state} the study {decision.study[:SHORT]}")
 
-    def _standings(self) -> Standings:
+    def _standings(self) -> StudyStatuses:
         known = self._studies.all()
         studies = {
-            kept.sha256: Standing(state=kept.state, reason=kept.decision.reason)
+            kept.sha256: StudyStatus(state=kept.state, reason=kept.decision.reason)
             if kept.decision
-            else Standing(state=kept.state, reason=_RETRACTED if kept.is_retracted else "")
+            else StudyStatus(state=kept.state, reason=_RETRACTED if kept.is_retracted else "")
             for kept in known[-MAX_TOLD:]
         }
-        return Standings(studies=studies, closed=self._closed(known))
+        return StudyStatuses(studies=studies, closed=self._why_closed(known))
 
-    def _closed(self, known: list[KeptStudy]) -> str:
+    def _why_closed(self, known: list[StoredStudy]) -> str:
         """Returns why the site takes no proposals, as the end of a sentence; "" if it does."""
         if not self._gate.policy.studies.proposals:
             return "takes no proposals"

@@ -20,7 +20,7 @@ _log = logging.getLogger(__name__)
 
 class SiteRunEnd:
     """Handles the models of runs that are over. Each method returns True if the service should end.
-    ``ResidentService`` explains the arguments.
+    ``SiteService`` explains the arguments.
     """
 
     def __init__(

@@ -13,13 +13,13 @@ from pathlib import Path
 from fluffle.base.sizes import MIB
 from fluffle.plugins.code_files import code_sha256, hashes_of
 from fluffle.plugins.task_hash import task_files
-from fluffle.plugins.user_code import place_of
+from fluffle.plugins.user_code import locate_class
 from fluffle.schemas import Plan
 from fluffle.schemas.study.proposals import site_settings
 from fluffle.schemas.tables.columns import scales_of
 from fluffle.site.policy.rules import SitePolicy
-from fluffle.site.studies.task_choice import Choice
-from fluffle.site.training_process.protocol import Description
+from fluffle.site.studies.task_choice import ChosenTask
+from fluffle.site.training_process.protocol import DataSummary
 from fluffle.worker.tasks.registry import local_task
 
 #: The fingerprint of data covers at most this many files, and the contents of this many bytes. Of
@@ -29,12 +29,12 @@ MAX_READ_BYTES = 1024 * MIB
 
 
 def run_record(
-    plan: Plan, choice: Choice, read: Description, policy: SitePolicy
+    plan: Plan, choice: ChosenTask, read: DataSummary, policy: SitePolicy
 ) -> dict[str, object]:
     """Returns the fields of the log's line ``run``. It has no examples."""
     source = choice.source
     mapping = source.mapping
-    file, kind = place_of(source.task or local_task(plan.task.name) or plan.task.name, Path())
+    file, kind = locate_class(source.task or local_task(plan.task.name) or plan.task.name, Path())
     data = source.data or file.parent
     name = plan.task.name if choice.run.sha256 else f"{file.name}:Task"
     files = task_files(name, file, own_first=choice.approval is not None)

@@ -37,28 +37,28 @@ from fluffle.schemas import GlobalModel, Message, Plan, Tensors, UserError
 from fluffle.schemas.study.proposals import Proposal, Retraction
 from fluffle.schemas.study.statistics import StatisticsRequest
 from fluffle.site.gate.gate import Gate
-from fluffle.site.measurements.train_test_overlap import Overlap
+from fluffle.site.measurements.train_test_overlap import OverlapDetector
 from fluffle.site.service.context import SiteContext
 from fluffle.site.service.eligibility import Eligibility
-from fluffle.site.service.error_sender import ReleaseDesk
+from fluffle.site.service.error_sender import ErrorSender
 from fluffle.site.service.membership import Membership
 from fluffle.site.service.participation import CannotLoad, Participation
-from fluffle.site.service.progress_reports import Reports
-from fluffle.site.service.proposal_handler import StudyDesk
+from fluffle.site.service.progress_reports import ProgressReporter
+from fluffle.site.service.proposal_handler import ProposalHandler
 from fluffle.site.service.run_end import SiteRunEnd
 from fluffle.site.service.state_machine import RETRYING, SiteStateMachine
 from fluffle.site.service.statistics_handler import answer_request
-from fluffle.site.studies.store import Studies
+from fluffle.site.studies.store import StudyStore
 from fluffle.site.studies.task_choice import TaskChoice
-from fluffle.site.studies.withheld_errors import Failures
-from fluffle.site.training_process.launcher import Launches
+from fluffle.site.studies.withheld_errors import WithheldErrors
+from fluffle.site.training_process.launcher import Launcher
 from fluffle.site.training_process.process import Interrupted, NotStarted
-from fluffle.site.training_process.protocol import Source
-from fluffle.site.training_process.trainer_proxy import ChildTrainer
+from fluffle.site.training_process.protocol import TaskSource
+from fluffle.site.training_process.trainer_proxy import TrainerProxy
 from fluffle.worker.services.client_state_store import ClientStates
-from fluffle.worker.services.model_receiver import ReceivedModel, models
+from fluffle.worker.services.model_receiver import ReceivedModel, iter_models
 from fluffle.worker.services.shutdown import Service
-from fluffle.worker.training.progress import Stretch, begin
+from fluffle.worker.training.progress import WorkPhase, begin_phase
 
 _log = logging.getLogger(__name__)
 
@@ -66,7 +66,7 @@ _log = logging.getLogger(__name__)
 _SECRET = os.urandom(32)
 
 
-class ResidentService(Service):
+class SiteService(Service):
     """A site's service. For every version, the service trains once on the site's data, until the
     run ends or ``stop`` is called.
     """
@@ -79,13 +79,13 @@ class ResidentService(Service):
         stay: bool = False,
         states: ClientStates | None = None,
         models_folder: Path | None = None,
-        studies: Studies | None = None,
+        studies: StudyStore | None = None,
         secret: bytes = _SECRET,
         on_model: Callable[[GlobalModel, int], None] = lambda model, size: None,
         on_turn: Callable[[Message | None], None] = lambda answer: None,
         abandon: Callable[[], None] = lambda: None,
-        own: Source | None = None,
-        launches: Launches | None = None,
+        own: TaskSource | None = None,
+        launches: Launcher | None = None,
     ) -> None:
         """gate: checks, masks, logs and sends the messages of this site.
         stay: wait for the next run when a run ends or does not admit this site.
@@ -103,9 +103,9 @@ class ResidentService(Service):
         self._gate = gate
         self._client = client
         self._on_model = on_model
-        self._desk = StudyDesk(gate, studies, client) if studies else None
-        failures = Failures(studies) if studies else None
-        self._releases = ReleaseDesk(gate, failures) if failures else None
+        self._proposal_handler = ProposalHandler(gate, studies, client) if studies else None
+        failures = WithheldErrors(studies) if studies else None
+        self._releases = ErrorSender(gate, failures) if failures else None
         task_choice = TaskChoice(lambda: gate.policy, studies, own)
         if studies:
             gate.submit_only_if(task_choice.is_still_allowed)
@@ -115,12 +115,14 @@ class ResidentService(Service):
             task_choice,
             states or ClientStates(),
             secret,
-            launches or Launches(),
-            Overlap(models_folder and models_folder.with_name(f".{models_folder.name}-trained")),
+            launches or Launcher(),
+            OverlapDetector(
+                models_folder and models_folder.with_name(f".{models_folder.name}-trained")
+            ),
             failures,
         )
         self._shutdown = self._site.shutdown
-        self._reports = Reports(gate, client, self._shutdown.told, abandon)
+        self._reports = ProgressReporter(gate, client, self._shutdown.told, abandon)
         self._machine = SiteStateMachine()
         self._membership = Membership(self._site, stay, on_turn)
         self._eligibility = Eligibility(self._site, self._machine, self._membership, stay)
@@ -130,7 +132,7 @@ class ResidentService(Service):
     def activity(self) -> str:
         """What the site does now, as the end of a sentence. For any thread."""
         if self._reports.is_queued:
-            return Stretch.QUEUE.value
+            return WorkPhase.QUEUE.value
         if standstill := self._reports.standstill:
             return f"{self._machine.activity}, but {standstill}"
         closed = self._gate.why_closed
@@ -138,7 +140,7 @@ class ResidentService(Service):
 
     def first_weights(self, plan: Plan) -> Tensors:
         """Returns weights for a check of the site's own task. Raises: UserError if it fails."""
-        return ChildTrainer(self._site.task, self._site.task_choice.own_plan(plan)).initial()
+        return TrainerProxy(self._site.task, self._site.task_choice.own_plan(plan)).initial()
 
     def close(self) -> None:
         """End the training process. ``run`` does this at its end."""
@@ -151,13 +153,13 @@ class ResidentService(Service):
         has_news = False
         policy_changes = 0
         try:
-            for arrived in models(self._gate, self._client, self._shutdown.told):
+            for arrived in iter_models(self._gate, self._client, self._shutdown.told):
                 if machine.has_timed_out("unlisted"):
                     raise UserError(machine.reason)
                 self._site.end_withdrawn_child()
                 if self._releases is not None:
                     self._releases.catch_up()
-                has_news |= self._desk is not None and self._desk.catch_up()
+                has_news |= self._proposal_handler is not None and self._proposal_handler.catch_up()
                 has_news |= policy_changes != self._gate.policy_changes
                 policy_changes = self._gate.policy_changes
                 if has_news and self._gate.is_open:
@@ -182,10 +184,10 @@ class ResidentService(Service):
         """Handle a letter of the organiser. The audit log already has it."""
         if request := StatisticsRequest.of(envelope):
             answer_request(request, self._site)
-        elif self._desk is not None and (proposal := Proposal.of(envelope)):
-            self._desk.receive(proposal)
-        elif self._desk is not None and (retraction := Retraction.of(envelope)):
-            self._desk.retract(retraction)
+        elif self._proposal_handler is not None and (proposal := Proposal.of(envelope)):
+            self._proposal_handler.receive(proposal)
+        elif self._proposal_handler is not None and (retraction := Retraction.of(envelope)):
+            self._proposal_handler.retract(retraction)
         else:
             _log.info(f"ignored a letter of type {envelope.type}, which this release cannot read")
 
@@ -196,8 +198,8 @@ class ResidentService(Service):
         if model.plan.assessed_by is not None:
             return self._run_end.on_assessment(received)
         self._membership.on_model(received)
-        if self._desk is not None:
-            self._desk.note_leader(model.run)
+        if self._proposal_handler is not None:
+            self._proposal_handler.note_leader(model.run)
         if model.final:
             return self._run_end.on_final(received)
         if self._client in (model.plan.task.validators or ()):
@@ -220,9 +222,9 @@ class ResidentService(Service):
         part = self._eligibility.check_model(received)
         if part is None:
             return
-        begin(Stretch.DOWNLOAD)
+        begin_phase(WorkPhase.DOWNLOAD)
         whole = self._site.with_weights(received)
-        begin(Stretch.LOADING)
+        begin_phase(WorkPhase.LOADING)
         if whole is None or whole.model.final or not whole.model.plan.admits(self._client):
             return
         # During a download, the policy or an approval may have changed.

@@ -6,10 +6,10 @@ import logging
 import time
 from contextlib import closing
 
-from fluffle.base.errors import contained, describe
+from fluffle.base.errors import describe, reraise_if_fatal
 from fluffle.schemas.study.proposals import ONLY_VALIDATES
 from fluffle.schemas.study.statistics import Statistics, StatisticsRequest
-from fluffle.site.measurements.data_statistics import Withheld, statistics_of
+from fluffle.site.measurements.data_statistics import StatisticsWithheld, statistics_of
 from fluffle.site.service.context import SiteContext
 from fluffle.site.training_process.process import Interrupted
 from fluffle.worker.tasks.task_hash_check import OtherTask
@@ -35,24 +35,24 @@ def answer_request(request: StatisticsRequest, site: SiteContext) -> None:
     try:
         # A run with declared columns waits for approvals, also at sites that share no statistics.
         if not (gate.policy.statistics or request.plan.task.columns):
-            raise Withheld(_NOT_SHARED)
+            raise StatisticsWithheld(_NOT_SHARED)
         chosen = tasks.choose(request.plan_with_task())
         approval = chosen.approval if chosen else None
         if approval and approval.validates and approval.trainings == 0:
-            raise Withheld(ONLY_VALIDATES)  # it must have no part in the encoding
+            raise StatisticsWithheld(ONLY_VALIDATES)  # it must have no part in the encoding
         plan = tasks.own_plan(request.plan_with_task())
         with closing(site.second_task(chosen)) as task:
             task.check(plan)
             choice = chosen
             if (allowed := gate.policy.statistics) is None:
-                raise Withheld(_NOT_SHARED)
+                raise StatisticsWithheld(_NOT_SHARED)
             raw = task.raw_columns(plan)
         answer = statistics_of(raw, request.request_id, allowed, site.secret)
-    except (Withheld, OtherTask, Interrupted) as why:
+    except (StatisticsWithheld, OtherTask, Interrupted) as why:
         _log.warning(f"the organiser asked for statistics, and gets none: {why}")
         answer = Statistics(request_id=request.request_id, refusal=str(why))
     except BaseException as error:
-        _log.warning(f"statistics cannot be computed: {describe(contained(error))}")
+        _log.warning(f"statistics cannot be computed: {describe(reraise_if_fatal(error))}")
         if chosen is not None:
             site.keep_failure("loading", error, chosen)
         refusal = "the site cannot read its data or its task; the site's log has the details"

@@ -11,23 +11,23 @@ from typing import NamedTuple
 import numpy as np
 
 from fluffle.schemas import ClientUpdate, GlobalModel, Tensors, tensors_sha256
-from fluffle.site.measurements.contribution import shown
+from fluffle.site.measurements.contribution import format_metric
 from fluffle.site.measurements.held_out_metrics import HeldOut, measure
 from fluffle.site.service.context import SiteContext
 from fluffle.site.service.counted_states import CountedStates
 from fluffle.site.service.personal_states import SiteStates, state_for
-from fluffle.site.training_process.trainer_proxy import ChildTrainer
-from fluffle.worker.services.masker import masked_later
-from fluffle.worker.services.turn import Train
+from fluffle.site.training_process.trainer_proxy import TrainerProxy
+from fluffle.worker.services.masker import defer_masking
+from fluffle.worker.services.turn import TrainClient
 from fluffle.worker.services.turn_answers import make_update
 from fluffle.worker.services.unchanged_weights import warn_if_unchanged, why_unchanged
 from fluffle.worker.training.interface import Scope
-from fluffle.worker.training.progress import Stretch, begin
+from fluffle.worker.training.progress import WorkPhase, begin_phase
 
 _log = logging.getLogger(__name__)
 
 
-class Training(NamedTuple):
+class SiteTraining(NamedTuple):
     """The results of one training."""
 
     update: ClientUpdate
@@ -47,29 +47,29 @@ class Training(NamedTuple):
         if metric := self.metric:
             line += (
                 f"; {metric} on {self.of_global.examples:,} held-out examples: "
-                f"global model {shown(metric, self.of_global.metrics[metric])}, "
-                f"local model {shown(metric, self.of_local[metric])}"
+                f"global model {format_metric(metric, self.of_global.metrics[metric])}, "
+                f"local model {format_metric(metric, self.of_local[metric])}"
             )
         return line
 
 
-def train(site: SiteContext, step: Train, received_bytes: int) -> Training:
+def train(site: SiteContext, step: TrainClient, received_bytes: int) -> SiteTraining:
     """Train one version, and save the state that the plan keeps. Raises: the task's errors."""
     started = time.perf_counter()
     model = step.model
-    trainer = ChildTrainer(site.task, model.plan)
+    trainer = TrainerProxy(site.task, model.plan)
     state = _load(site, model) if model.plan.keeps_state else None
     scope = Scope(model.version, at_site=True, state=state)
-    begin(Stretch.MEASURING_GLOBAL)
+    begin_phase(WorkPhase.MEASURING_GLOBAL)
     of_global = measure(trainer, model.tensors, scope, site.gate.policy)
     of_global = of_global._replace(overlap=site.overlap.finding)
     seed = seed_for(site.secret, model)
-    begin(Stretch.TRAINING)
+    begin_phase(WorkPhase.TRAINING)
     trained = trainer.train(step.base, replace(step.job(state), own_seed=seed))
     warn_if_unchanged(step, why_unchanged(step, trained))
-    begin(Stretch.MEASURING_LOCAL)
+    begin_phase(WorkPhase.MEASURING_LOCAL)
     of_local, _ = trainer.evaluate(trained.tensors, replace(scope, state=trained.state))
-    begin(Stretch.ENCODING)
+    begin_phase(WorkPhase.ENCODING)
     facts = {
         "worker": site.client,
         "slot_s": time.perf_counter() - started,
@@ -77,13 +77,13 @@ def train(site: SiteContext, step: Train, received_bytes: int) -> Training:
     }
     plan = model.plan.model_copy(update={"seed": seed})  # for steps such as random_k
     step = replace(step, model=model.model_copy(update={"plan": plan}))
-    update, kept = make_update(step, trained, state, facts, np.random.default_rng, masked_later)
+    update, kept = make_update(step, trained, state, facts, np.random.default_rng, defer_masking)
     if model.plan.keeps_with_server:
         update = CountedStates(site.states, model, site.client).save(update, kept)
     elif model.plan.keeps_state:
         states = SiteStates(site.states, model.run.run_id, site.client)
         states.save((model.version, model.attempt), kept)
-    return Training(update, trained.examples, of_global, of_local)
+    return SiteTraining(update, trained.examples, of_global, of_local)
 
 
 def seed_for(secret: bytes, model: GlobalModel) -> int:

@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 from fluffle.schemas import Assignment, GlobalModel
 from fluffle.schemas.decoded_headers import ModelHeaders
-from fluffle.schemas.messages import order
+from fluffle.schemas.messages import model_order
 from fluffle.schemas.wire.verdict_headers import answered_in
 
 
@@ -32,7 +32,9 @@ def last_answered(site: str, model: GlobalModel, newest: ModelHeaders, known: At
     if model.version < known.version:  # a new leader has continued from an older copy
         known = NO_ATTEMPT
     sites = (model.plan.residents or "").split()
-    if newest.order == order(model.headers()) and site in answered_in(sites, newest.answered_marks):
+    if newest.order == model_order(model.headers()) and site in answered_in(
+        sites, newest.answered_marks
+    ):
         # A second update cannot count. It would use up budgets, and have new noise.
         return max(known, Attempt(model.version, model.attempt))
     return known

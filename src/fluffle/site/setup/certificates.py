@@ -33,7 +33,7 @@ from cryptography.hazmat.primitives.serialization import (
 )
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
-from fluffle.base.output_files import trying_to
+from fluffle.base.output_files import explain_os_errors
 from fluffle.schemas import UserError
 from fluffle.site.setup.folder import CERTIFICATE, KEY, NEW_KEY, write_file
 
@@ -73,7 +73,7 @@ def make_authority(folder: Path) -> None:
         .add_extension(_usage("key_cert_sign", "crl_sign"), critical=True)
         .sign(key, SHA256())
     )
-    with trying_to(f"create {folder}"):
+    with explain_os_errors(f"create {folder}"):
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     _write_key(folder / AUTHORITY_KEY, key)
     write_file(folder / AUTHORITY, made.public_bytes(Encoding.PEM).decode())
@@ -178,7 +178,7 @@ def _write_key(path: Path, key: ec.EllipticCurvePrivateKey) -> None:
 
 def _load(load: Callable[[bytes], T], path: Path, what: str) -> T:
     try:
-        with trying_to(f"read {path}"):
+        with explain_os_errors(f"read {path}"):
             return load(path.read_bytes())
     except (ValueError, TypeError):
         raise UserError(f"{path} is not {what} (PEM)") from None

@@ -11,7 +11,7 @@ from fluffle.broker.admin.network_diagnosis import IT, ORGANISER, Hop, HopFailed
 from fluffle.broker.admin.session import open_session
 from fluffle.broker.admin.site_probe import MAX_PROBE_BYTES, measure, missing_right
 from fluffle.broker.errors import PublishersBlocked
-from fluffle.broker.rabbitmq.amqp.broker_url import alternatives, parameters_of
+from fluffle.broker.rabbitmq.amqp.broker_url import parameters_of, split_cluster_url
 from fluffle.broker.rabbitmq.amqp.http_proxy import proxy_variable
 from fluffle.broker.topology import Topology
 from fluffle.site.setup.folder import SITE, SiteFolder
@@ -38,7 +38,7 @@ class ConnectionCheck:
 
     def run(self, show: Callable[[str], None]) -> None:
         """Show a line for each hop. Raises: UserError if the site can use no host."""
-        urls = alternatives(self._site.url)
+        urls = split_cluster_url(self._site.url)
         failed = [hop for url in urls if (hop := self._try_host(url, show))]
         if len(failed) == len(urls):
             raise UserError(f"{self._site.name} cannot connect: the step '{failed[0]}' has failed.")

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from pathlib import Path, PurePosixPath
 
 from fluffle.base.errors import UserError
-from fluffle.base.output_files import trying_to
+from fluffle.base.output_files import explain_os_errors
 from fluffle.site.setup.folder import SiteFolder
 
 #: The paths of the site's data and of its folder in a container.
@@ -82,5 +82,5 @@ class Container:
 
 
 def _text_of(file: Path) -> str:
-    with trying_to(f"read {file}"):
+    with explain_os_errors(f"read {file}"):
         return file.read_text(encoding="utf-8-sig", errors="replace") if file.exists() else ""

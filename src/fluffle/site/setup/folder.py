@@ -4,12 +4,12 @@
     policy.toml        what runs may require (``fluffle.site.policy.rules``)
     password           the password of the site's user on the broker
     proxy-password     the password for the HTTP proxy, if it needs one
-    key.pem, cert.pem  the site's key and certificate, if it has them (``fluffle.site.setup.certificates``)
+    key.pem, cert.pem  the site's key and certificate, if it has them (``certificates``)
     ca.pem             the trusted certificate authority, if the invitation contained one
     signing.key        signs updates in secure aggregation; created by ``fluffle site check``
     secret.key         fixes the random numbers of trainings, and the noise of statistics
     page.key           the secret in the next link of ``fluffle site page``
-    mapping.toml       the site's own names, codes and units (``fluffle.schemas.metadata.column_mapping``)
+    mapping.toml       the site's own names, codes and units (``schemas.metadata.column_mapping``)
     audit.jsonl        what the site received and sent (``fluffle.site.audit_log``)
     studies/           proposed studies, and the decisions (``fluffle.site.studies.store``)
     clients/           the state that the site keeps between trainings, such as personal layers
@@ -30,7 +30,7 @@ from importlib.resources import files
 from pathlib import Path
 
 from fluffle.base.key_file import private_key
-from fluffle.base.output_files import trying_to
+from fluffle.base.output_files import explain_os_errors
 from fluffle.base.toml_file import SLASHES, read_toml
 from fluffle.broker.topology import MAX_FEDERATIONS, Topology
 from fluffle.schemas import UserError
@@ -77,7 +77,7 @@ class Invitation:
     def read(cls, path: Path) -> Invitation:
         """Reads an invitation from a file."""
         try:
-            with trying_to(f"read {path}"):
+            with explain_os_errors(f"read {path}"):
                 found = json.loads(path.read_text(encoding="utf-8"))
             if found.pop("kind") != KIND:
                 raise ValueError
@@ -120,12 +120,12 @@ class SiteFolder:
         if folder.exists() and any(folder.iterdir()):
             raise UserError(f"{folder} is not empty. Choose a new folder for the site.")
         site = cls(folder, invitation.name, invitation.broker, invitation.federation)
-        with trying_to(f"create {folder}"):
+        with explain_os_errors(f"create {folder}"):
             folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         settings = {"name": site.name, "broker": site.broker, "federation": site.federation}
         quoted = {key: json.dumps(text) for key, text in {**settings, "data": data}.items()}
-        write_file(folder / SITE, filled(SITE, **quoted))
-        usual_policy = filled(POLICY, sandbox=json.dumps(sandbox))
+        write_file(folder / SITE, render_template(SITE, **quoted))
+        usual_policy = render_template(POLICY, sandbox=json.dumps(sandbox))
         write_file(folder / POLICY, invitation.policy or usual_policy)
         if invitation.password:
             write_file(folder / PASSWORD, f"{invitation.password}\n", private=True)
@@ -172,7 +172,7 @@ class SiteFolder:
         if not (is_own and invitation.federation in self.federations and invitation.password):
             return False
         file = self.folder / PASSWORD
-        with trying_to(f"read {file}"):
+        with explain_os_errors(f"read {file}"):
             if file.exists() and file.read_bytes().strip() == invitation.password.encode():
                 return False
         write_file(file, f"{invitation.password}\n", private=True)
@@ -196,7 +196,7 @@ class SiteFolder:
                 f"A site takes part in at most {MAX_FEDERATIONS} federations. Move one out of "
                 f"{self.folder / FEDERATIONS}."
             )
-        with trying_to(f"create {self.records(federation)}"):
+        with explain_os_errors(f"create {self.records(federation)}"):
             self.records(federation).mkdir(parents=True)
 
     def placed(self) -> SiteFolder:
@@ -209,7 +209,7 @@ class SiteFolder:
     @property
     def url(self) -> str:
         """The broker's URL, with the names of the files that contain secrets."""
-        from fluffle.broker.rabbitmq.amqp.broker_url import completed
+        from fluffle.broker.rabbitmq.amqp.broker_url import add_url_parameters
 
         def there(name: str) -> Path | None:
             return self.folder / name if (self.folder / name).exists() else None
@@ -221,7 +221,7 @@ class SiteFolder:
                 "organiser. When the certificate arrives, run: fluffle site accept "
                 f"{self.folder} CERTIFICATE"
             )
-        return completed(
+        return add_url_parameters(
             self.broker,
             there(CA),
             cert,
@@ -248,7 +248,7 @@ class SiteFolder:
                 require_cryptography()
             except UserError:
                 return None
-        with trying_to(f"{'store a key in' if create else 'read'} {path}"):
+        with explain_os_errors(f"{'store a key in' if create else 'read'} {path}"):
             return private_key(path) if create or path.exists() else None
 
     def task_sha256(self) -> str:
@@ -259,11 +259,11 @@ class SiteFolder:
                 f"{self.folder / SITE} does not name a task. Add the line task = "
                 '"PATH/FILE.py:Class". To check an approved study, add --study HASH.'
             )
-        with trying_to(f"read the task {file}"):
+        with explain_os_errors(f"read the task {file}"):
             return hashlib.sha256(file.read_bytes()).hexdigest()
 
 
-def filled(template: str, **values: str) -> str:
+def render_template(template: str, **values: str) -> str:
     """Returns a file of ``fluffle/sites/templates``, with a value for each ``<name>`` in it."""
     text = (files("fluffle.site.setup") / "templates" / template).read_text(encoding="utf-8")
     return re.sub("<([a-z]+)>", lambda found: values[found[1]], text)
@@ -271,7 +271,7 @@ def filled(template: str, **values: str) -> str:
 
 def write_file(path: Path, text: str, private: bool = False) -> None:
     """Write a file. If the file is ``private``, only you can read it."""
-    with trying_to(f"write {path}"):
+    with explain_os_errors(f"write {path}"):
         mode = 0o600 if private else 0o644
         opened = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, mode)
         with os.fdopen(opened, "w", encoding="utf-8") as file:

@@ -14,7 +14,7 @@ import psutil
 from filelock import FileLock, Timeout
 
 from fluffle.base.errors import UserError
-from fluffle.base.output_files import trying_to
+from fluffle.base.output_files import explain_os_errors
 from fluffle.site.setup.folder import SiteFolder, write_file
 
 _LOCK = ".lock"
@@ -25,7 +25,7 @@ _LEAVE_S = 60.0
 
 
 @contextmanager
-def running(site: SiteFolder) -> Iterator[None]:
+def hold_site_lock(site: SiteFolder) -> Iterator[None]:
     """Inside this context, this process is the one that runs the site."""
     folder = site.folder
     try:
@@ -47,7 +47,7 @@ def running(site: SiteFolder) -> Iterator[None]:
 def stop(site: SiteFolder) -> bool:
     """Stop the site, and wait for its end. Returns False if it did not run."""
     deadline = time.monotonic() + _FIND_S
-    with trying_to(f"stop {site.name}"):
+    with explain_os_errors(f"stop {site.name}"):
         while True:
             if _ends_within(site.folder, 0.5):
                 return False

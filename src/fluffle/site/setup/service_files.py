@@ -15,7 +15,7 @@ from collections.abc import Callable, Mapping
 
 from fluffle.base.errors import UserError, printable
 from fluffle.site.setup.container import DATA
-from fluffle.site.setup.folder import SiteFolder, filled, write_file
+from fluffle.site.setup.folder import SiteFolder, render_template, write_file
 
 
 def data_in(kind: str) -> str:
@@ -37,7 +37,7 @@ def _systemd(site: SiteFolder) -> str:
             f"A unit of systemd cannot name the folder {folder!r}. Choose a folder without line "
             "breaks or other control characters."
         )
-    text = filled(
+    text = render_template(
         "site.service",
         name=site.name,
         unit=unit,
@@ -56,7 +56,7 @@ def _systemd(site: SiteFolder) -> str:
 def _compose(site: SiteFolder) -> str:
     file = site.folder / "compose.yaml"
     values = {"uid": str(os.getuid()), "gid": str(os.getgid()), "data": DATA}
-    write_file(file, filled(file.name, name=site.name, lower=site.name.lower(), **values))
+    write_file(file, render_template(file.name, name=site.name, lower=site.name.lower(), **values))
     write_file(site.folder / ".env", "# The folder or file with the site's data.\nDATA=\n")
     return f"To keep the site running, do what the first lines of {file} say."
 
@@ -65,8 +65,10 @@ def _kubernetes(site: SiteFolder) -> str:
     name = "fluffle-" + site.name.lower().replace("_", "-").strip("-")
     files = "\n      - ".join(site.files)
     file = site.folder / "kustomization.yaml"
-    write_file(file, filled(file.name, name=site.name, object=name, files=files))
-    write_file(site.folder / "service.yaml", filled("service.yaml", object=name, data=DATA))
+    write_file(file, render_template(file.name, name=site.name, object=name, files=files))
+    write_file(
+        site.folder / "service.yaml", render_template("service.yaml", object=name, data=DATA)
+    )
     return f"To keep the site running, do what the first lines of {file} say."
 
 

@@ -14,21 +14,21 @@ from typing import TYPE_CHECKING, NamedTuple
 from fluffle.base.errors import UserError, printable
 from fluffle.plugins.code_files import hashes_of
 from fluffle.schemas.metadata.column_mapping import TableMapping
-from fluffle.site.policy.description import what_code_reaches
+from fluffle.site.policy.description import describe_isolation
 from fluffle.site.policy.rules import SitePolicy
 from fluffle.site.setup.container import Container
 from fluffle.site.setup.folder import AUDIT, POLICY, SiteFolder
-from fluffle.site.studies.disclosure_report import Outflow, outflow_report
+from fluffle.site.studies.disclosure_report import DisclosureReport, disclosure_report
 from fluffle.site.studies.proposal_diff import approved_before, with_changes
-from fluffle.site.studies.review import Review, packages_note, review, visible
-from fluffle.site.studies.store import Decision, KeptStudy, Studies
-from fluffle.site.studies.withheld_errors import Failures
+from fluffle.site.studies.review import Review, escape_unprintable, packages_note, review
+from fluffle.site.studies.store import Decision, StoredStudy, StudyStore
+from fluffle.site.studies.withheld_errors import WithheldErrors
 from fluffle.worker.files.study_columns.mapping_file import MAPPING, read_mapping
-from fluffle.worker.files.study_data import Progress, study_fit
+from fluffle.worker.files.study_data import Progress, match_study_data
 from fluffle.worker.tasks.task_hash_check import SHORT
 
 if TYPE_CHECKING:
-    from fluffle.worker.files.study_columns.column_matching import Fit
+    from fluffle.worker.files.study_columns.column_matching import TableMatch
 
 OFFER = "data of the earlier approval"
 BEFORE_RELEASE = (
@@ -64,13 +64,13 @@ class SiteStudy:
 
     site: SiteFolder
     federation: str
-    stored: Studies
-    kept: KeptStudy
+    stored: StudyStore
+    kept: StoredStudy
 
     @cached_property
-    def outflow(self) -> Outflow:
+    def disclosures(self) -> DisclosureReport:
         """What the audit log of the study's federation says."""
-        return Outflow(self.stored.records / AUDIT)
+        return DisclosureReport(self.stored.records / AUDIT)
 
     @cached_property
     def _policy(self) -> SitePolicy:
@@ -81,7 +81,7 @@ class SiteStudy:
         return Container.of(self.site)
 
     @cached_property
-    def earlier(self) -> KeptStudy | None:
+    def earlier(self) -> StoredStudy | None:
         """The approved study of the same name, if this one may follow it."""
         return approved_before(self.kept, self.stored.all())
 
@@ -92,18 +92,18 @@ class SiteStudy:
 
     def review(self) -> Review:
         """Returns all that an approval covers."""
-        usage = self.outflow.usage
+        usage = self.disclosures.usage
         in_container = self._container is not None
         shown = review(
             self.kept, self.site.name, self.federation, self._policy, usage, in_container
         )
-        if self.outflow.damage:
-            shown.facts["audit log"] = self.outflow.verdict
+        if self.disclosures.damage:
+            shown.facts["audit log"] = self.disclosures.verdict
         if errors := self.errors():
             shown.facts["errors"] = f"{len(errors)}, which fluffle site errors shows"
         if self.earlier and (approval := self.earlier.approval):
             shown.parts[OFFER] = [
-                visible(
+                escape_unprintable(
                     f"{approval.data}, {'with its' if approval.mapping else 'without a'} mapping"
                 ),
                 f"To use them again, approve with --like {approval.study[:SHORT]}.",
@@ -112,7 +112,7 @@ class SiteStudy:
 
     def errors(self) -> list[ShownError]:
         """Returns the study's errors, the newest first."""
-        failures = Failures(self.stored)
+        failures = WithheldErrors(self.stored)
         released_by = {one.failure.id: one.by for one in failures.releases()}
         shown = []
         for one in failures.of(self.kept.sha256):
@@ -121,22 +121,31 @@ class SiteStudy:
             title = f"{day}: the {one.during} failed in run {one.run_id}{often}"
             state = "This text is not released."
             if by := released_by.get(one.id):
-                has_left = one.id in self.outflow.studies[one.study].released
+                has_left = one.id in self.disclosures.studies[one.study].released
                 state = f"Released by {by}, {'and sent' if has_left else 'but not sent yet'}."
-            shown.append(ShownError(one.id, title, visible(one.text), bool(by), visible(state)))
+            shown.append(
+                ShownError(
+                    one.id, title, escape_unprintable(one.text), bool(by), escape_unprintable(state)
+                )
+            )
         return shown
 
     def release(self, error_id: str, person: str) -> list[str]:
         """Allow the text of one error to leave."""
-        failure = Failures(self.stored).release(self.kept.sha256, error_id, person)
-        return ["released this text, which the running site sends once:", visible(failure.text)]
+        failure = WithheldErrors(self.stored).release(self.kept.sha256, error_id, person)
+        return [
+            "released this text, which the running site sends once:",
+            escape_unprintable(failure.text),
+        ]
 
     def report(self) -> Review:
         """Returns what has left the site for this study."""
         where = f"{self.site.name}, in the federation {self.federation}"
-        return outflow_report(self.kept, where, self.stored.decisions(), self._policy, self.outflow)
+        return disclosure_report(
+            self.kept, where, self.stored.decisions(), self._policy, self.disclosures
+        )
 
-    def fit(self, inputs: Inputs) -> Fit:
+    def fit(self, inputs: Inputs) -> TableMatch:
         """Returns how a table fits the study's columns."""
         return self._fit(self._place(inputs), self._mapping(inputs), inputs.progress)
 
@@ -175,13 +184,16 @@ class SiteStudy:
         )
         if validates:
             notes.append("A model that the site has not trained is measured on all its examples.")
-        notes.append(what_code_reaches(self._policy.code.sandbox))
+        notes.append(describe_isolation(self._policy.code.sandbox))
         if note := self.packages_note:
             notes.append(note)
         amounts = ["any number of" if most is None else most for most in (trainings, evaluations)]
         where = f"{place} in the container" if self._container else place
         amount = f"{amounts[0]} trainings and {amounts[1]} evaluations"
-        return [f"approved the {kept}, on the data {where}, for {amount}", *map(visible, notes)]
+        return [
+            f"approved the {kept}, on the data {where}, for {amount}",
+            *map(escape_unprintable, notes),
+        ]
 
     def reject(self, reason: str, person: str) -> list[str]:
         """Store a rejection."""
@@ -218,7 +230,8 @@ class SiteStudy:
             offer = ""
             if self.earlier and (approval := self.earlier.approval):
                 offer = (
-                    f" For {visible(approval.data)} again, give --like {approval.study[:SHORT]}."
+                    f" For {escape_unprintable(approval.data)} again, give --like "
+                    f"{approval.study[:SHORT]}."
                 )
             raise UserError(f"The option --data is missing. Name the study's data.{offer}")
         data = inputs.data or Path(self._approval_of(inputs.like).data)
@@ -228,14 +241,16 @@ class SiteStudy:
             raise UserError(f"there is no data at {data}")
         return str(data.absolute())
 
-    def _fit(self, place: str, mapping: TableMapping | None, progress: Progress | None) -> Fit:
+    def _fit(
+        self, place: str, mapping: TableMapping | None, progress: Progress | None
+    ) -> TableMatch:
         columns = self.kept.study.columns
         if not columns:
             raise UserError(
                 f"The {self.kept} declares no columns, so a table cannot be checked or mapped. Its "
                 "code reads the data as they are."
             )
-        return study_fit(self.here(place), columns, mapping, progress)
+        return match_study_data(self.here(place), columns, mapping, progress)
 
     def _check_fit(self, place: str, mapping: TableMapping | None, inputs: Inputs) -> list[str]:
         file = inputs.mapping_file or self.site.folder / MAPPING
@@ -267,7 +282,7 @@ def studies_of(site: SiteFolder, federation: str = "") -> list[SiteStudy]:
     if federation not in ("", *site.federations):
         raise UserError(f"--federation: choose one of {', '.join(site.federations)}")
     names = [federation] if federation else site.federations
-    stores = {name: Studies(site.folder, site.records(name)) for name in names}
+    stores = {name: StudyStore(site.folder, site.records(name)) for name in names}
     return [SiteStudy(site, name, one, kept) for name, one in stores.items() for kept in one.all()]
 
 

@@ -21,7 +21,7 @@ USES: Mapping[str, Use] = {
 }
 
 
-def mark_of(approval: Decision) -> dict[str, Any]:
+def approval_fields(approval: Decision) -> dict[str, Any]:
     """Returns the fields by which a line ``sending`` names its approval."""
     return {"study": approval.study, "approved_at": approval.decided_at}
 

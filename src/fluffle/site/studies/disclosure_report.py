@@ -22,9 +22,9 @@ from fluffle.site import audit_log
 from fluffle.site.policy.rules import SitePolicy
 from fluffle.site.studies.approved_usage import Usage
 from fluffle.site.studies.protection_text import protection_lines
-from fluffle.site.studies.review import Review, visible
-from fluffle.site.studies.store import Decision, KeptStudy
-from fluffle.worker.files.reading_summary import some
+from fluffle.site.studies.review import Review, escape_unprintable
+from fluffle.site.studies.store import Decision, StoredStudy
+from fluffle.worker.files.reading_summary import format_names
 
 _KINDS = {
     ClientUpdate.type: "updates of the model",
@@ -39,7 +39,7 @@ _LISTED = 6
 
 
 @dataclass
-class Sent:
+class SentMessages:
     """The messages of one kind."""
 
     count: int = 0
@@ -65,17 +65,17 @@ class Sent:
         if not self.count:
             return "none"
         period = " to ".join(dict.fromkeys(map(_time, (self.first_at, self.last_at))))
-        contents = f", with {some([*self.contents], 20)}" if self.contents else ""
+        contents = f", with {format_names([*self.contents], 20)}" if self.contents else ""
         if self.columns:
-            contents += f", and summaries of {some([*self.columns], 20)}"
+            contents += f", and summaries of {format_names([*self.columns], 20)}"
         return f"{self.count:,} ({human_bytes(self.size)}, {period}){contents}"
 
 
 @dataclass
-class StudyOutflow:
+class StudyDisclosures:
     """What the log says about one study."""
 
-    sent: defaultdict[str, Sent] = field(default_factory=lambda: defaultdict(Sent))
+    sent: defaultdict[str, SentMessages] = field(default_factory=lambda: defaultdict(SentMessages))
     withheld: int = 0
     rho: float = 0.0
     #: The settings of each run.
@@ -104,13 +104,13 @@ class StudyOutflow:
             self.released[entry["error"]] = f"{who}: {content['text']}"
 
 
-class Outflow:
+class DisclosureReport:
     """Reads one audit log. A damaged log is read as far as possible."""
 
     def __init__(self, log: Path) -> None:
         self.usage = Usage()
         #: By the study's hash. "": the site's own task, and lines that name no study.
-        self.studies: defaultdict[str, StudyOutflow] = defaultdict(StudyOutflow)
+        self.studies: defaultdict[str, StudyDisclosures] = defaultdict(StudyDisclosures)
         self.damage = ""
         self.verdict = "there is none yet"
         self._study_of_run: dict[str, str] = {}
@@ -151,30 +151,34 @@ class Outflow:
             self.usage.add(entry)
 
 
-def outflow_report(
-    kept: KeptStudy, site: str, stored: Sequence[Decision], policy: SitePolicy, outflow: Outflow
+def disclosure_report(
+    kept: StoredStudy,
+    site: str,
+    stored: Sequence[Decision],
+    policy: SitePolicy,
+    disclosures: DisclosureReport,
 ) -> Review:
     """Returns one page about a study. stored: the decisions, of which the log may lack some."""
     study = kept.study
-    own = outflow.studies[kept.sha256]
+    own = disclosures.studies[kept.sha256]
     by_time = {one.decided_at: one for one in [*stored, *own.decisions] if one.study == kept.sha256}
     facts = {
         "study": f"{study.name}: {printable(study.purpose, 300)}",
         "hash": kept.sha256,
         "site": site,
         "state": f"{kept.shown_state}, as of {_time(time.time())} {time.strftime('%Z')}",
-        "audit log": outflow.verdict,
+        "audit log": disclosures.verdict,
     }
     decisions = [
         line
         for _, one in sorted(by_time.items())
-        for line in _decision(one, outflow.usage, is_logged=one in own.decisions)
+        for line in _decision(one, disclosures.usage, is_logged=one in own.decisions)
     ]
     trains = not kept.only_validates or own.sent[ClientUpdate.type].count
     parts = {
         "decisions": decisions or ["none"],
         "what was read at the site": [*_read(kept, own)],
-        "what has left the site": [*_left(own, outflow.studies[""])],
+        "what has left the site": [*_sent_lines(own, disclosures.studies[""])],
         "isolation of the code": [
             _isolation(own.starts),
             *(f"The launcher, which can run it on another machine: {one}" for one in own.launchers),
@@ -182,11 +186,11 @@ def outflow_report(
         "protection of updates": [*protection_lines(study)]
         if trains
         else ["The site only validates, and sends no updates."],
-        "privacy budget": [_budget(own, outflow, policy)],
+        "privacy budget": [_budget(own, disclosures, policy)],
     }
     return Review(
-        {name: visible(text) for name, text in facts.items()},
-        {heading: [*map(visible, lines)] for heading, lines in parts.items()},
+        {name: escape_unprintable(text) for name, text in facts.items()},
+        {heading: [*map(escape_unprintable, lines)] for heading, lines in parts.items()},
         {},
     )
 
@@ -210,13 +214,13 @@ def _contents(entry: Mapping[str, Any]) -> Iterator[str]:
             yield f"the number of {count}"
 
 
-def _read(kept: KeptStudy, own: StudyOutflow) -> Iterator[str]:
+def _read(kept: StoredStudy, own: StudyDisclosures) -> Iterator[str]:
     if not (own.runs or own.starts.total() or own.sent[Statistics.kind].count):
         yield "The running site has read nothing."
         return
-    yield f"data: {some([*own.data], 5) or 'those of the approval'}"
+    yield f"data: {format_names([*own.data], 5) or 'those of the approval'}"
     if columns := kept.study.columns:
-        yield f"columns: {some([column.name for column in columns], 30)}"
+        yield f"columns: {format_names([column.name for column in columns], 30)}"
     runs = [*own.runs]
     many = f"{len(runs):,}, from {runs[0]} to {runs[-1]}" if len(runs) > 2 else ""
     yield f"runs: {many or ', '.join(runs) or 'none'}"
@@ -251,7 +255,7 @@ def _assessments(sent: Sequence[Assessment]) -> Iterator[str]:
         yield f"version {one.version} of {one.run_id}, on {which} examples"
 
 
-def _left(own: StudyOutflow, without_study: StudyOutflow) -> Iterator[str]:
+def _sent_lines(own: StudyDisclosures, without_study: StudyDisclosures) -> Iterator[str]:
     listed = {
         Assessment.kind: [*_assessments(own.assessments)],
         ReleasedError.kind: [*own.released.values()],
@@ -280,10 +284,10 @@ def _isolation(starts: Counter[bool]) -> str:
     )
 
 
-def _budget(own: StudyOutflow, outflow: Outflow, policy: SitePolicy) -> str:
+def _budget(own: StudyDisclosures, disclosures: DisclosureReport, policy: SitePolicy) -> str:
     if policy.privacy is None:
         return "none: the site's policy has no [privacy]"
-    total = policy.epsilon_of(sum(study.rho for study in outflow.studies.values()))
+    total = policy.epsilon_of(sum(study.rho for study in disclosures.studies.values()))
     return (
         f"epsilon {total:.3g} of {policy.privacy.epsilon:g} is used in this federation, at delta "
         f"{policy.privacy.delta:g}. This study's updates alone have epsilon "

@@ -11,23 +11,23 @@ from fluffle.base.errors import UserError
 from fluffle.schemas.study.allowed_variation import Variation, single_terms, term_or_default
 from fluffle.schemas.study.proposals import COLUMNS_KEY, Study
 from fluffle.schemas.tables.columns import Columns
-from fluffle.schemas.wire.protection import is_protection, keeps
+from fluffle.schemas.wire.protection import is_protection, protects_as_approved
 from fluffle.site.studies.protection_text import cases_of, is_weaker, may_send_variates
-from fluffle.site.studies.review import PURPOSE, Review, column_cells, visible
+from fluffle.site.studies.review import PURPOSE, Review, column_cells, escape_unprintable
 from fluffle.site.studies.scope_text import role_of
-from fluffle.site.studies.store import KeptStudy
+from fluffle.site.studies.store import StoredStudy
 
 #: Comparing longer files can take minutes.
 _MAX_LINES = 5000
 CHANGES = "changes since the approved"
 CHANGED_FILES = "changes in the files since the approved"
-#: Fields of ``Study`` and ``KeptStudy`` that have their own comparison below, or are no part of a
+#: Fields of ``Study`` and ``StoredStudy`` that have their own comparison below, or are no part of a
 #: proposal. All other fields are compared as plain values, so a new one cannot be forgotten.
 _OWN_COMPARISON = {"study", "files", "settings", "promises", "varies", "asked", "asked_evaluations"}
 _NOT_PROPOSED = {"sha256", "received_at", "decision", "is_retracted"}
 
 
-def approved_before(kept: KeptStudy, others: Sequence[KeptStudy]) -> KeptStudy | None:
+def approved_before(kept: StoredStudy, others: Sequence[StoredStudy]) -> StoredStudy | None:
     """Returns the last approved study of this name, if a person may still approve ``kept``.
 
     others: the site's studies, in the order of their last changes.
@@ -36,19 +36,19 @@ def approved_before(kept: KeptStudy, others: Sequence[KeptStudy]) -> KeptStudy |
     return approved[-1] if approved and not (kept.approval or kept.is_retracted) else None
 
 
-def with_changes(review: Review, kept: KeptStudy, others: Sequence[KeptStudy]) -> Review:
+def with_changes(review: Review, kept: StoredStudy, others: Sequence[StoredStudy]) -> Review:
     """Returns the review with the changes since ``approved_before``. Changed lines come last."""
     if (old := approved_before(kept, others)) is None:
         return review
     first = {heading: lines for heading, lines in review.parts.items() if heading == PURPOSE}
     first[f"{CHANGES} {old}"] = differences(old, kept, review.facts.get("site", "")) or ["none"]
     changes = _changes(old.study.files, kept.study.files)
-    lines = [visible(line.removesuffix("\n")) for line in changes]
+    lines = [escape_unprintable(line.removesuffix("\n")) for line in changes]
     last = {f"{CHANGED_FILES} {old}": lines} if lines else {}
     return replace(review, parts=first | review.parts | last)
 
 
-def differences(old: KeptStudy, new: KeptStudy, site: str) -> list[str]:
+def differences(old: StoredStudy, new: StoredStudy, site: str) -> list[str]:
     """Returns a line for each difference. Weaker protection comes first."""
     terms = dict(_changed_terms(old.study, new.study))
     warnings = [
@@ -68,7 +68,7 @@ def differences(old: KeptStudy, new: KeptStudy, site: str) -> list[str]:
         *terms.values(),
         *([f"files: {', '.join(sorted(files))}"] if files else []),
     ]
-    return [*map(visible, lines)]
+    return [*map(escape_unprintable, lines)]
 
 
 def _line(name: str, before: object, now: object) -> str:
@@ -80,12 +80,12 @@ def _line(name: str, before: object, now: object) -> str:
     return f"{name}: {text(now)} (before: {text(before)})"
 
 
-def _values(kept: KeptStudy, site: str) -> dict[str, object]:
+def _values(kept: StoredStudy, site: str) -> dict[str, object]:
     fields = {"role": role_of(kept, site), **dict(kept.study), **vars(kept)}
     return {k: value for k, value in fields.items() if k not in _OWN_COMPARISON | _NOT_PROPOSED}
 
 
-def _changed_amounts(old: KeptStudy, new: KeptStudy) -> Iterator[str]:
+def _changed_amounts(old: StoredStudy, new: StoredStudy) -> Iterator[str]:
     assert old.approval is not None, "only an approved study is compared"
     for use, amounts in {
         "trainings": (new.asked, old.asked, old.approval.trainings),
@@ -124,7 +124,11 @@ def _warning(key: str, old: Study, new: Study) -> str:
     """Returns "" unless the key allows a run whose protection the old study would refuse."""
     if not is_protection(key) or None in (approved := cases_of(old, key)):
         return ""
-    refused = [one for one in cases_of(new, key) if not any(keeps(key, a, one) for a in approved)]
+    refused = [
+        one
+        for one in cases_of(new, key)
+        if not any(protects_as_approved(key, a, one) for a in approved)
+    ]
     if any(is_weaker(key, one, other) for one in refused for other in approved):
         return "LESS PROTECTION"
     return "OTHER PROTECTION, which may be weaker" if refused else ""

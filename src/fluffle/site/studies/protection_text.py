@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 from fluffle.base.toml_text import value_text
 from fluffle.schemas.study.proposals import Study
-from fluffle.schemas.wire.protection import is_protection, keeps
+from fluffle.schemas.wire.protection import is_protection, protects_as_approved
 
 STRATEGY = "aggregation.strategy"
 SCAFFOLD = value_text("scaffold")
@@ -33,7 +33,9 @@ def weakest(study: Study, key: str) -> list[str]:
 
 def is_weaker(key: str, one: str | None, other: str | None) -> bool:
     """Returns whether the first value certainly protects less."""
-    return (one is None or keeps(key, one, other)) and not keeps(key, other, one)
+    return (one is None or protects_as_approved(key, one, other)) and not protects_as_approved(
+        key, other, one
+    )
 
 
 def may_send_variates(study: Study) -> bool:

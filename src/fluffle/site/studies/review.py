@@ -12,22 +12,22 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from html import escape
 
-from fluffle.base.packages import lack_of
+from fluffle.base.packages import unmet_requirement
 from fluffle.base.toml_text import value_text
 from fluffle.plugins.code_files import hashes_of
 from fluffle.schemas.study.proposals import COLUMNS_KEY, Study
 from fluffle.schemas.tables.columns import DeclaredColumn, has_files
 from fluffle.schemas.tables.training import TrainingTable
 from fluffle.schemas.wire.protection import is_protection
-from fluffle.site.policy.description import what_code_reaches, what_leaves
+from fluffle.site.policy.description import describe_isolation, disclosure_lines
 from fluffle.site.policy.rules import SitePolicy
 from fluffle.site.setup.container import INSIDE
-from fluffle.site.setup.folder import filled
+from fluffle.site.setup.folder import render_template
 from fluffle.site.studies.approved_usage import Usage
 from fluffle.site.studies.protection_text import may_send_variates, protection_lines
 from fluffle.site.studies.scope_text import ROLES, amount_lines, role_of, varied_lines
-from fluffle.site.studies.store import KeptStudy
-from fluffle.worker.files.reading_summary import several, some
+from fluffle.site.studies.store import StoredStudy
+from fluffle.worker.files.reading_summary import format_count, format_names
 from fluffle.worker.tasks.task_hash_check import SHORT
 
 COLUMNS = "columns that the study needs"
@@ -74,7 +74,7 @@ class Review:
         )
         parts = (_section(heading, lines, "ul") for heading, lines in self.parts.items())
         files = (_section(heading, lines, "ol") for heading, lines in self.files.items())
-        return filled(
+        return render_template(
             "review.html",
             name=escape(self.facts["study"]),
             hash=escape(self.facts["hash"]),
@@ -85,7 +85,7 @@ class Review:
 
 
 def review(
-    kept: KeptStudy,
+    kept: StoredStudy,
     site: str,
     federation: str,
     policy: SitePolicy,
@@ -119,10 +119,10 @@ def review(
         **({COLUMNS: columns} if columns else {}),
         **({"packages that the task needs": packages} if kept.packages else {}),
         **({VARIES: varied} if varied else {}),
-        LEAVES: [*what_leaves(policy, trains, may_send_variates(study))],
+        LEAVES: [*disclosure_lines(policy, trains, may_send_variates(study))],
         AMOUNT: [*amount_lines(kept, usage, policy)],
         PROTECTION: [*([] if trains else [NO_UPDATES]), *protection_lines(study)],
-        ISOLATION: [what_code_reaches(policy.code.sandbox)],
+        ISOLATION: [describe_isolation(policy.code.sandbox)],
         "settings that every run must have": [*_settings(study), *fixed_seed],
         "what the organiser may still change": [
             *_MAY_CHANGE,
@@ -131,10 +131,10 @@ def review(
         ],
     }
     return Review(
-        {name: visible(text) for name, text in facts.items()},
-        {heading: [*map(visible, lines)] for heading, lines in parts.items()},
+        {name: escape_unprintable(text) for name, text in facts.items()},
+        {heading: [*map(escape_unprintable, lines)] for heading, lines in parts.items()},
         {
-            f"file {name} (SHA-256 {sha256})": [*map(visible, _lines(study.files[name]))]
+            f"file {name} (SHA-256 {sha256})": [*map(escape_unprintable, _lines(study.files[name]))]
             for name, sha256 in hashes_of(study.code).items()
         },
     )
@@ -161,24 +161,26 @@ def _of_files(column: DeclaredColumn) -> Iterator[str]:
     if column.spacing:
         yield f"with a spacing of {column.spacing[0]:g} to {column.spacing[1]:g} mm"
     if column.channels:
-        yield f"with {several(column.channels, 'channel')}"
+        yield f"with {format_count(column.channels, 'channel')}"
     if column.grid:
         yield f"on the grid of {column.grid}"
 
 
-def packages_note(kept: KeptStudy, in_container: bool) -> str:
+def packages_note(kept: StoredStudy, in_container: bool) -> str:
     """Returns what a person must do about the study's packages; "" if nothing."""
     if kept.packages and in_container:
         command = f"{INSIDE} studies /site {kept.sha256[:SHORT]}"
         return f"To see which packages the site's container lacks, run in its folder: {command}"
-    if lacking := [visible(package) for package in kept.packages if lack_of(package)]:
+    if lacking := [
+        escape_unprintable(package) for package in kept.packages if unmet_requirement(package)
+    ]:
         return f"The site lacks {', '.join(lacking)}. Fluffle installs nothing by itself."
     return ""
 
 
-def _packages(kept: KeptStudy, in_container: bool) -> Iterator[str]:
+def _packages(kept: StoredStudy, in_container: bool) -> Iterator[str]:
     for package in kept.packages:
-        yield package if in_container else f"{package}: {lack_of(package) or 'ok'}"
+        yield package if in_container else f"{package}: {unmet_requirement(package) or 'ok'}"
     if note := packages_note(kept, in_container):
         yield note
 
@@ -186,7 +188,7 @@ def _packages(kept: KeptStudy, in_container: bool) -> Iterator[str]:
 def _needed_data(study: Study) -> str:
     if names := [column.name for column in study.columns]:
         what = "a folder of scans" if has_files(study.columns) else "a table"
-        return f"It needs {what} with the columns {some(names, 30)}."
+        return f"It needs {what} with the columns {format_names(names, 30)}."
     return "The study declares no columns. Its code reads the data that the approval names."
 
 
@@ -214,6 +216,6 @@ def _lines(text: str) -> list[str]:
     return re.split(r"\r\n|\r|\n", text.rstrip("\r\n"))
 
 
-def visible(text: str) -> str:
+def escape_unprintable(text: str) -> str:
     """Returns the text with an escape for each character that would not simply be printed."""
     return "".join(c if c.isprintable() or c == "\t" else ascii(c)[1:-1] for c in text)

@@ -8,7 +8,7 @@ from typing import Literal
 from fluffle.schemas.tables.task_and_partition import FOLD, VALIDATORS
 from fluffle.site.policy.rules import SitePolicy
 from fluffle.site.studies.approved_usage import Usage, Use
-from fluffle.site.studies.store import KeptStudy
+from fluffle.site.studies.store import StoredStudy
 
 Role = Literal["trains", "only validates", "trains and validates"]
 
@@ -26,7 +26,7 @@ ROLES: dict[Role, str] = {
 _WORDS = {"update": "steps before an update leaves", VALIDATORS: "sites that validate in some runs"}
 
 
-def role_of(kept: KeptStudy, site: str) -> Role:
+def role_of(kept: StoredStudy, site: str) -> Role:
     """Returns what the site has approved, or else what it is asked for."""
     if kept.only_validates:
         return "only validates"
@@ -38,7 +38,7 @@ def words_for(key: str) -> str:
     return _WORDS.get(key) or key.rpartition(".")[2].replace("_", " ")
 
 
-def varied_lines(kept: KeptStudy) -> Iterator[str]:
+def varied_lines(kept: StoredStudy) -> Iterator[str]:
     """Yields the folds, and the values of each key in which runs may differ."""
     study = kept.study
     folds = study.fixed_terms.get("task.folds", "")
@@ -49,7 +49,7 @@ def varied_lines(kept: KeptStudy) -> Iterator[str]:
             yield f"{words_for(key)} ({key}): {variation}"
 
 
-def _folds(kept: KeptStudy, count: str) -> str:
+def _folds(kept: StoredStudy, count: str) -> str:
     varied = kept.study.varies.get(FOLD)
     held_out = varied or kept.study.fixed_terms.get(FOLD, "0")
     if kept.only_validates:
@@ -66,7 +66,7 @@ def _folds(kept: KeptStudy, count: str) -> str:
     )
 
 
-def amount_lines(kept: KeptStudy, usage: Usage, policy: SitePolicy) -> Iterator[str]:
+def amount_lines(kept: StoredStudy, usage: Usage, policy: SitePolicy) -> Iterator[str]:
     """Yields how many results may leave."""
     if approval := kept.approval:
         limits: dict[Use, int | None] = {

@@ -31,10 +31,17 @@ from pydantic import TypeAdapter, ValidationError
 
 from fluffle.base.durable_files import make_folders, replace_file
 from fluffle.base.errors import printable
-from fluffle.base.output_files import trying_to
+from fluffle.base.output_files import explain_os_errors
 from fluffle.schemas import UserError
 from fluffle.schemas.metadata.column_mapping import TableMapping
-from fluffle.schemas.study.proposals import MAX_REASON, PACKAGE_LIST, Sha256, Standing, State, Study
+from fluffle.schemas.study.proposals import (
+    MAX_REASON,
+    PACKAGE_LIST,
+    Sha256,
+    State,
+    Study,
+    StudyStatus,
+)
 from fluffle.worker.tasks.task_hash_check import SHORT
 
 _log = logging.getLogger(__name__)
@@ -56,7 +63,7 @@ _MAY_FOLLOW: dict[State, tuple[State, ...]] = {
 }
 
 
-class Decision(Standing):
+class Decision(StudyStatus):
     """A person's decision about a study."""
 
     study: Sha256
@@ -80,7 +87,7 @@ _DECISIONS = TypeAdapter(list[Decision])
 
 
 @dataclass(frozen=True)
-class KeptStudy:
+class StoredStudy:
     """A study at this site, with the last decision about it."""
 
     sha256: str
@@ -129,7 +136,7 @@ class KeptStudy:
         return f"study {self.study.name} ({self.sha256[:SHORT]})"
 
 
-class Studies:
+class StudyStore:
     """Reads and writes the studies of one site. All methods raise UserError."""
 
     def __init__(self, site_folder: Path, records: Path | None = None) -> None:
@@ -153,7 +160,7 @@ class Studies:
         because a person may have read it.
         """
         folder = self._folder / study.sha256
-        with trying_to(f"write {folder}"):
+        with explain_os_errors(f"write {folder}"):
             make_folders(folder)
             evaluations = None if (folder / _ASKED).exists() else evaluations
             for name, number in ((_EVALUATIONS, evaluations), (_ASKED, asked), (_SEED, seed)):
@@ -164,15 +171,15 @@ class Studies:
             replace_file(folder / _STUDY, study.model_dump_json(indent=1, exclude_defaults=True))
             (folder / _RETRACTED).unlink(missing_ok=True)
 
-    def retract(self, kept: KeptStudy) -> None:
+    def retract(self, kept: StoredStudy) -> None:
         """Close a study that has no decision, until it is proposed again."""
-        with trying_to(f"write {self._folder}"), FileLock(self._folder / ".lock"):
+        with explain_os_errors(f"write {self._folder}"), FileLock(self._folder / ".lock"):
             replace_file(self._folder / kept.sha256 / _RETRACTED, "")
             others = [one for one in self.all() if one.is_retracted and one.sha256 != kept.sha256]
             for old in others[: -(MAX_RETRACTED - 1)]:
                 shutil.rmtree(self._folder / old.sha256)
 
-    def all(self) -> list[KeptStudy]:
+    def all(self) -> list[StoredStudy]:
         """Returns all studies. The study that was last proposed or decided comes last."""
         decisions = {decision.study: decision for decision in self.decisions()}
         kept = []
@@ -187,7 +194,7 @@ class Studies:
                 evaluations = _number_in(file.with_name(_EVALUATIONS))
                 is_retracted = decision is None and file.with_name(_RETRACTED).exists()
                 proposed = asked, seed, packages, evaluations, is_retracted
-                kept.append(KeptStudy(sha256, study, received_at, decision, *proposed))
+                kept.append(StoredStudy(sha256, study, received_at, decision, *proposed))
         return sorted(kept, key=_last_change)
 
     def decisions(self) -> list[Decision]:
@@ -195,7 +202,7 @@ class Studies:
         if not self._decisions.exists():
             return []
         try:
-            with trying_to(f"read {self._decisions}"):
+            with explain_os_errors(f"read {self._decisions}"):
                 return _DECISIONS.validate_json(self._decisions.read_bytes())
         except ValidationError:
             raise UserError(
@@ -211,7 +218,7 @@ class Studies:
 
     def decide(
         self,
-        kept: KeptStudy,
+        kept: StoredStudy,
         state: State,
         *,
         data: str = "",
@@ -243,12 +250,12 @@ class Studies:
             sandbox=sandbox or None,
             validates=validates or None,
         )
-        with trying_to(f"write {self._decisions}"), FileLock(self._folder / ".lock"):
+        with explain_os_errors(f"write {self._decisions}"), FileLock(self._folder / ".lock"):
             self.check_open(kept)
             text = _DECISIONS.dump_json([*self.decisions(), decision], indent=1, exclude_none=True)
             replace_file(self._decisions, text)
 
-    def check_open(self, kept: KeptStudy) -> None:
+    def check_open(self, kept: StoredStudy) -> None:
         """Refuse a study that is retracted, even if it was not when ``kept`` was read."""
         folder = self._folder / kept.sha256
         if kept.decision is None and ((folder / _RETRACTED).exists() or not folder.exists()):
@@ -256,12 +263,12 @@ class Studies:
                 f"The organiser has retracted the {kept}. A decision needs a new proposal."
             )
 
-    def unpack(self, kept: KeptStudy) -> str:
+    def unpack(self, kept: StoredStudy) -> str:
         """Write the files of an approved study. Returns its task as ``PATH/FILE.py:Class``."""
         if kept.state != "approved":
             raise UserError(f"The {kept} is {kept.state}. Its code runs only after an approval.")
         code = self._folder / kept.sha256 / "code"
-        with trying_to(f"write {code}"):
+        with explain_os_errors(f"write {code}"):
             for name, content in kept.study.code.items():
                 file = code / name
                 if not file.exists() or file.read_bytes() != content:
@@ -275,7 +282,7 @@ def signature(person: str) -> str:
     return f"{printable(person, 100)} (user {_user()})" if person else _user()
 
 
-def _last_change(kept: KeptStudy) -> float:
+def _last_change(kept: StoredStudy) -> float:
     return kept.decision.decided_at if kept.decision else kept.received_at
 
 

@@ -20,16 +20,16 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from fluffle.base.errors import printable
-from fluffle.base.output_files import trying_to
-from fluffle.plugins.user_code import bytes_of, forget_all, place_of
+from fluffle.base.output_files import explain_os_errors
+from fluffle.plugins.user_code import bytes_of, forget_all, locate_class
 from fluffle.schemas import Plan, UserError
 from fluffle.schemas.metadata.column_mapping import TableMapping
 from fluffle.schemas.study.proposals import REJECTED, WITHDRAWN
 from fluffle.schemas.wire.task_headers import RunTask
 from fluffle.site.policy.organiser_inputs import own_plan
 from fluffle.site.policy.rules import SitePolicy
-from fluffle.site.studies.store import Decision, KeptStudy, Studies
-from fluffle.site.training_process.protocol import Source
+from fluffle.site.studies.store import Decision, StoredStudy, StudyStore
+from fluffle.site.training_process.protocol import TaskSource
 from fluffle.worker.files.study_columns.mapping_file import read_mapping
 from fluffle.worker.tasks import registry
 from fluffle.worker.tasks.task_hash_check import OtherTask, check_same_task
@@ -41,11 +41,11 @@ _SAID_EVERY_S = 24 * 3600.0
 
 
 @dataclass(frozen=True)
-class Choice:
+class ChosenTask:
     """What a site uses for a run."""
 
     run: RunTask
-    source: Source
+    source: TaskSource
     #: The approval of the study; None for the site's own task.
     approval: Decision | None = None
     #: The approved seed of the study's task.
@@ -56,16 +56,19 @@ class TaskChoice:
     """Chooses the right task for one run after another."""
 
     def __init__(
-        self, policy: Callable[[], SitePolicy], studies: Studies | None, own: Source | None = None
+        self,
+        policy: Callable[[], SitePolicy],
+        studies: StudyStore | None,
+        own: TaskSource | None = None,
     ) -> None:
         """policy: returns the present policy.
         studies: None for a site without a folder.
         own: the site's own task. Default: the task of this process.
         """
-        self.own = own or own_source(*registry.in_use())
+        self.own = own or own_source(*registry.get_local_task())
         self._policy = policy
         self._studies = studies
-        self._choice: Choice | None = None
+        self._choice: ChosenTask | None = None
         #: The plan and the decisions for which ``_choice`` was made.
         self._basis: tuple[Plan, object] | None = None
 
@@ -74,7 +77,7 @@ class TaskChoice:
         """Whether the site has no task of its own."""
         return self._studies is not None and self.own.task is None
 
-    def choose(self, plan: Plan) -> Choice | None:
+    def choose(self, plan: Plan) -> ChosenTask | None:
         """Returns what the site uses for this plan; None if the plan has not come in a message.
 
         Raises: OtherTask if the site must not train this task. UserError if it cannot read it.
@@ -88,7 +91,7 @@ class TaskChoice:
         if basis == self._basis:
             return self._choice
         self._basis = None
-        related = self._related(plan)
+        related = self._related_studies(plan)
         if decided := _last_decided(plan, related):
             self._use_study(plan.run, decided)
         elif not self._has_chosen(plan.run, None):
@@ -132,24 +135,24 @@ class TaskChoice:
         if stamp == self._studies.stamp():
             return True
         try:
-            decided = _last_decided(plan, self._related(plan))
+            decided = _last_decided(plan, self._related_studies(plan))
         except UserError:  # the next choice reports it
             return False
         return decided.state == "approved" if decided else self._choice.approval is None
 
-    def is_withdrawn(self, choice: Choice) -> bool:
+    def is_withdrawn(self, choice: ChosenTask) -> bool:
         """Returns whether this choice has a study that is no longer approved."""
         if self._studies is None or choice.approval is None:
             return False
         states = {decision.study: decision.state for decision in self._studies.decisions()}
         return states.get(choice.approval.study) != "approved"
 
-    def _related(self, plan: Plan) -> list[KeptStudy]:
+    def _related_studies(self, plan: Plan) -> list[StoredStudy]:
         """Returns the studies with the run's name and code."""
         kept = self._studies.all() if self._studies else []
         return [one for one in kept if one.study.has_task_of(plan)]
 
-    def _use_study(self, run: RunTask, kept: KeptStudy) -> None:
+    def _use_study(self, run: RunTask, kept: StoredStudy) -> None:
         assert self._studies is not None
         assert kept.decision is not None
         if kept.state != "approved":
@@ -158,9 +161,9 @@ class TaskChoice:
         if not self._has_chosen(run, kept.decision):
             self.forget()
             source = study_source(self._studies, kept, Path(kept.decision.data))
-            self._choice = Choice(run, self._allowed(source), kept.decision, kept.seed)
+            self._choice = ChosenTask(run, self._authorise_source(source), kept.decision, kept.seed)
 
-    def _use_own(self, plan: Plan, run: RunTask, related: list[KeptStudy]) -> None:
+    def _use_own(self, plan: Plan, run: RunTask, related: list[StoredStudy]) -> None:
         self.forget()
         name = plan.task.name
         try:
@@ -176,7 +179,7 @@ class TaskChoice:
         if plan.task.columns and self._studies and source.data:
             mapping = read_mapping(self._studies.site_folder)
             source = source.model_copy(update={"mapping": mapping, "checks_table": True})
-        self._choice = Choice(run, self._allowed(source))
+        self._choice = ChosenTask(run, self._authorise_source(source))
 
     def forget(self) -> None:
         """Drop the choice. The next one reads the task's files again."""
@@ -184,12 +187,12 @@ class TaskChoice:
         self._basis = None
         forget_all()
 
-    def _allowed(self, source: Source) -> Source:
+    def _authorise_source(self, source: TaskSource) -> TaskSource:
         """Returns the source with its file's hash. Raises: UserError if the policy objects."""
         if source.task is None:
             return source
-        file, _ = place_of(source.task, Path())
-        with trying_to(f"read the task {file}"):
+        file, _ = locate_class(source.task, Path())
+        with explain_os_errors(f"read the task {file}"):
             sha256 = hashlib.sha256(bytes_of(file)).hexdigest()
         if objection := self._policy().objection_to_task(sha256):
             raise UserError(objection)
@@ -198,17 +201,17 @@ class TaskChoice:
 
 def own_source(
     task: str | None, data: Path | str | None, mapping: TableMapping | None = None
-) -> Source:
+) -> TaskSource:
     """Returns the task and the data that ``site.toml`` or the command line names."""
     data = data or os.environ.get(registry.DATA)
-    return Source(task=task, data=Path(data) if data else None, mapping=mapping)
+    return TaskSource(task=task, data=Path(data) if data else None, mapping=mapping)
 
 
-def study_source(studies: Studies, kept: KeptStudy, data: Path) -> Source:
+def study_source(studies: StudyStore, kept: StoredStudy, data: Path) -> TaskSource:
     """Write a study's files, and return their place. Raises: UserError unless it is approved."""
     task = studies.unpack(kept)
     assert kept.decision is not None
-    return Source(
+    return TaskSource(
         task=task,
         data=data,
         mapping=kept.decision.mapping,
@@ -219,7 +222,7 @@ def study_source(studies: Studies, kept: KeptStudy, data: Path) -> Source:
     )
 
 
-def _last_decided(plan: Plan, related: list[KeptStudy]) -> KeptStudy | None:
+def _last_decided(plan: Plan, related: list[StoredStudy]) -> StoredStudy | None:
     """Returns the study whose decision applies to this plan; None if there is none."""
     decided = [one for one in related if one.decision and not one.study.other_settings(plan)]
     # A decision about a study with less protection does not overrule one about this very study.
@@ -237,7 +240,7 @@ def _no_study(plan: Plan, run: RunTask) -> str:
     )
 
 
-def _not_approved(plan: Plan, related: list[KeptStudy]) -> str:
+def _not_approved(plan: Plan, related: list[StoredStudy]) -> str:
     """related: the studies with the run's code. None of them is decided and has its settings."""
     for kept in related:
         if not kept.study.other_settings(plan):

@@ -20,10 +20,10 @@ from pydantic import TypeAdapter, ValidationError
 
 from fluffle.base.durable_files import replace_file
 from fluffle.base.errors import UserError, describe
-from fluffle.base.output_files import trying_to
+from fluffle.base.output_files import explain_os_errors
 from fluffle.schemas.study.proposals import Sha256
 from fluffle.schemas.wire.field_types import Name, Strict, Text
-from fluffle.site.studies.store import STUDIES, Studies, signature
+from fluffle.site.studies.store import STUDIES, StudyStore, signature
 
 _log = logging.getLogger(__name__)
 
@@ -38,7 +38,7 @@ _ID_DIGITS = 32
 _BLANK_LETTERS = "\u115f\u1160\u2800\u3164\uffa0"
 
 
-class KeptFailure(Strict):
+class WithheldError(Strict):
     """One text, with the last time that it occurred."""
 
     study: Sha256
@@ -57,19 +57,19 @@ class KeptFailure(Strict):
 class Release(Strict):
     """A person's decision that a text may leave."""
 
-    failure: KeptFailure
+    failure: WithheldError
     by: str
     released_at: float
 
 
-_FAILURES = TypeAdapter(list[KeptFailure])
+_FAILURES = TypeAdapter(list[WithheldError])
 _RELEASES = TypeAdapter(list[Release])
 
 
-class Failures:
+class WithheldErrors:
     """Reads and writes the errors of one site in one federation."""
 
-    def __init__(self, studies: Studies) -> None:
+    def __init__(self, studies: StudyStore) -> None:
         self._folder = studies.records.absolute() / STUDIES
         self._releases = self._folder / "releases.json"
 
@@ -79,7 +79,7 @@ class Failures:
         known = self.of(study)
         count = 1 + sum(one.count for one in known if one.text == text)
         try:
-            new = KeptFailure(
+            new = WithheldError(
                 study=study, run_id=run_id, text=text, during=during, at=time.time(), count=count
             )
             newest = [new, *(one for one in known if one.text != text)][:MAX_KEPT]
@@ -87,7 +87,7 @@ class Failures:
         except (OSError, ValidationError) as why:
             _log.warning(f"cannot keep the error for the site's page: {describe(why)}")
 
-    def of(self, study: str) -> list[KeptFailure]:
+    def of(self, study: str) -> list[WithheldError]:
         """Returns the errors of a study, the newest first."""
         return _read(self._file(study), _FAILURES)
 
@@ -102,12 +102,12 @@ class Failures:
             return status.st_mtime_ns, status.st_size
         return 0, 0
 
-    def release(self, study: str, error_id: str, person: str) -> KeptFailure:
+    def release(self, study: str, error_id: str, person: str) -> WithheldError:
         """Allow the running site to send one text."""
         failure = next((one for one in self.of(study) if one.id == error_id), None)
         if failure is None:
             raise UserError("The study has no error with this id. Read its errors again.")
-        with trying_to(f"write {self._releases}"), FileLock(self._folder / ".lock"):
+        with explain_os_errors(f"write {self._releases}"), FileLock(self._folder / ".lock"):
             earlier = self.releases()
             if any(one.failure.id == error_id for one in earlier):
                 raise UserError("This text is already released. It leaves only once.")

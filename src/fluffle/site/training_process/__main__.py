@@ -17,19 +17,19 @@ from typing import Any
 
 from fluffle.base.errors import describe
 from fluffle.base.memory import trim_memory
-from fluffle.base.terminal import takes_all_text
+from fluffle.base.terminal import replace_unencodable
 from fluffle.schemas.codec import Buffer
 from fluffle.site.training_process.framing import GREETING, frame_of, read_frame
 from fluffle.site.training_process.protocol import (
     REQUESTS,
+    ChildRequest,
     Failure,
     LogLine,
-    Position,
-    Request,
+    ProgressSnapshot,
     Value,
 )
-from fluffle.site.training_process.request_handlers import Computation
-from fluffle.worker.training.progress import Pulse, beating
+from fluffle.site.training_process.request_handlers import RequestHandler
+from fluffle.worker.training.progress import WorkProgress, track_progress
 
 #: The time in seconds between two positions.
 _POSITION_S = 1.0
@@ -83,19 +83,19 @@ class _Channel(logging.Handler):
 class _Server:
     """The main thread computes. One more thread receives, and one tells where the work stands."""
 
-    def __init__(self, channel: _Channel, pulse: Pulse) -> None:
+    def __init__(self, channel: _Channel, work_progress: WorkProgress) -> None:
         self._channel = channel
-        self._pulse = pulse
-        self._requests: queue.Queue[Request[Any] | None] = queue.Queue()
+        self._work_progress = work_progress
+        self._requests: queue.Queue[ChildRequest[Any] | None] = queue.Queue()
         self._is_busy = False
 
-    def serve(self, computation: Computation) -> None:
+    def serve(self, computation: RequestHandler) -> None:
         for work in (self._receive, self._tell_positions):
             threading.Thread(target=work, daemon=True).start()
         while self._answer(computation):
             trim_memory()  # the service now needs memory for the update
 
-    def _answer(self, computation: Computation) -> bool:
+    def _answer(self, computation: RequestHandler) -> bool:
         """Returns False at the end. Returning frees the arrays of the reply."""
         request = self._requests.get()
         if request is None:
@@ -118,13 +118,15 @@ class _Server:
             self._requests.put(None)
 
     def _tell_positions(self) -> None:
-        pulse = self._pulse
+        work_progress = self._work_progress
         while True:
             time.sleep(_POSITION_S)
             if self._is_busy:
-                counter = pulse.counter
+                counter = work_progress.counter
                 loop, step = (id(counter), counter()) if counter else (0, 0)
-                position = Position(beats=pulse.beats, loop=loop, step=step, places=pulse.places())
+                position = ProgressSnapshot(
+                    beats=work_progress.beats, loop=loop, step=step, places=work_progress.places()
+                )
                 self._channel.send(frame_of(position))
 
 
@@ -139,7 +141,7 @@ def _frame_or_failure(reply: Value) -> list[Buffer]:
 def _main() -> None:
     channel = _Channel()
     for stream in (sys.stdout, sys.stderr):
-        takes_all_text(stream)
+        replace_unencodable(stream)
     faulthandler.enable(all_threads=False)  # after a crash, the site's log names the line
     # A supervisor may signal all processes of a site, which then wants to finish its training.
     signal.signal(signal.SIGTERM, lambda *_: None)
@@ -150,8 +152,8 @@ def _main() -> None:
     logger.addHandler(channel)
     logger.propagate = False
     channel.send([GREETING, version("fluffle").encode(), b"\n"])
-    with beating() as pulse, closing(Computation()) as computation:
-        _Server(channel, pulse).serve(computation)
+    with track_progress() as work_progress, closing(RequestHandler()) as computation:
+        _Server(channel, work_progress).serve(computation)
 
 
 if __name__ == "__main__":

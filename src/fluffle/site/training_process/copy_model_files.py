@@ -10,7 +10,7 @@ from fluffle.base.sizes import MIB, human_bytes
 from fluffle.schemas import UserError
 from fluffle.schemas.metadata.table_encoding import ENCODING_SUFFIX
 from fluffle.site.training_process.process import InvalidReply
-from fluffle.site.training_process.protocol import ReadPiece, Save, Saved
+from fluffle.site.training_process.protocol import ReadChunk, Save, Saved
 from fluffle.site.training_process.task_proxy import Ask
 from fluffle.worker.engines.model_files import model_names
 
@@ -46,7 +46,7 @@ def _copy(ask: Ask, name: str, size: int, target: Path) -> None:
         with new.open("wb") as file:
             for start in range(0, size, _PIECE_BYTES):
                 wanted = min(_PIECE_BYTES, size - start)
-                piece = ask(ReadPiece(name=name, start=start, size=wanted)).content
+                piece = ask(ReadChunk(name=name, start=start, size=wanted)).content
                 if len(piece) != wanted:
                     raise InvalidReply(f"{name} does not have {size:,} bytes")
                 file.write(piece.data)

@@ -18,7 +18,7 @@ from pydantic import ValidationError
 
 from fluffle.base.sizes import MIB, human_bytes
 from fluffle.schemas import DecodeError, Tensors
-from fluffle.schemas.codec import MAX_DATA_BYTES, MAX_TENSORS, Buffer, one_line, packed, unpack
+from fluffle.schemas.codec import MAX_DATA_BYTES, MAX_TENSORS, Buffer, iter_pack, one_line, unpack
 from fluffle.site.training_process.protocol import Value
 
 V = TypeVar("V", bound=Value)
@@ -47,7 +47,7 @@ def frame_of(value: Value) -> list[Buffer]:
 
     fields = json.dumps(value.model_dump(exclude_unset=True), default=as_json).encode()
     arrays[_FIELDS] = np.frombuffer(fields, np.uint8)
-    pieces = [*packed({"type": type(value).__name__}, arrays, MAX_ARRAYS)]
+    pieces = [*iter_pack({"type": type(value).__name__}, arrays, MAX_ARRAYS)]
     return [sum(map(len, pieces)).to_bytes(_LENGTH_BYTES), *pieces, b"\n"]
 
 

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 
-from fluffle.base.errors import UserError, describe, needs
+from fluffle.base.errors import UserError, describe, requires_extra
 from fluffle.site.training_process.protocol import Fetched
 
 #: Settings, tokenizers and weights. Many models also have copies in other formats, or code.
@@ -16,7 +16,7 @@ _OLDER_WEIGHTS = ["*pytorch_model*.bin", "*.weights.h5"]
 
 def fetch(models: Iterable[str]) -> Fetched:
     """Raises: UserError for a model that neither the hub nor its cache has."""
-    with needs("language", "task.hub_models needs {}"):
+    with requires_extra("language", "task.hub_models needs {}"):
         from huggingface_hub.constants import HF_HUB_CACHE
     paths = []
     for name in models:

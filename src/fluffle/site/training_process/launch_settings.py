@@ -7,14 +7,14 @@ import sys
 
 from fluffle.schemas import UserError
 from fluffle.site.setup.folder import SITE, SiteFolder
-from fluffle.site.training_process.launcher import Launches
+from fluffle.site.training_process.launcher import Launcher
 from fluffle.site.training_process.process import Launch
 
 
-def launches_of(site: SiteFolder) -> Launches:
+def launches_of(site: SiteFolder) -> Launcher:
     """Raises: UserError if the launcher cannot be divided into words."""
     try:
         launcher = tuple(shlex.split(site.launcher))
     except ValueError as error:
         raise UserError(f"{site.folder / SITE}: launcher: {error}") from None
-    return Launches(Launch(launcher, site.python or sys.executable), site.folder)
+    return Launcher(Launch(launcher, site.python or sys.executable), site.folder)

@@ -12,20 +12,20 @@ from pathlib import Path
 
 from fluffle.plugins.code_files import CodeFiles
 from fluffle.plugins.task_hash import task_files
-from fluffle.plugins.user_code import place_of
+from fluffle.plugins.user_code import locate_class
 from fluffle.schemas import UserError
 from fluffle.site.training_process.hidden_files import files_named_in, links_in
 from fluffle.site.training_process.process import LAUNCHER_RULE, ChildProcess, Launch
-from fluffle.site.training_process.protocol import Child, Failure, Fetch, Fetched, Source
+from fluffle.site.training_process.protocol import Child, Failure, Fetched, FetchModels, TaskSource
 from fluffle.site.training_process.sandbox import SCRATCH, Sandbox
-from fluffle.worker.files.reading_summary import some
-from fluffle.worker.training.progress import Stretch, meanwhile
+from fluffle.worker.files.reading_summary import format_names
+from fluffle.worker.training.progress import WorkPhase, meanwhile
 
 _log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True)
-class Launches:
+class Launcher:
     """What a site's people have set up for its children."""
 
     launch: Launch = Launch()  # noqa: RUF009 immutable
@@ -33,7 +33,11 @@ class Launches:
     folder: Path | None = None
 
     def start(
-        self, source: Source, sandbox: bool, hub_models: tuple[str, ...], check: Callable[[], None]
+        self,
+        source: TaskSource,
+        sandbox: bool,
+        hub_models: tuple[str, ...],
+        check: Callable[[], None],
     ) -> Child:
         """Returns a child that has loaded nothing yet. Raises: UserError if it does not start.
 
@@ -47,14 +51,14 @@ class Launches:
         if not launch.launcher:
             return ChildProcess(launch, check)
         _log.info(f"waiting for the job of `{shlex.join(launch.launcher)}`. {LAUNCHER_RULE}")
-        with meanwhile(Stretch.QUEUE):
+        with meanwhile(WorkPhase.QUEUE):
             child = ChildProcess(launch, check)
         _log.info("the job has begun")
         return child
 
-    def _sandbox(self, source: Source, fetched: Fetched | None) -> Sandbox:
+    def _sandbox(self, source: TaskSource, fetched: Fetched | None) -> Sandbox:
         assert source.task is not None, "a site with a policy names its task's file"
-        code = place_of(source.task, Path())[0].parent
+        code = locate_class(source.task, Path())[0].parent
         data = source.data or code
         hidden = [self.folder.resolve()] if self.folder else []
         if data.resolve() in (*hidden, Path("/"), Path(SCRATCH)):
@@ -64,7 +68,7 @@ class Launches:
             )
         links = links_in(data, hidden)
         own_files = {} if source.study else files_of(source)
-        _warn_of_unseen(links.leaving, files_named_in(own_files, code, data))
+        _warn_of_hidden_files(links.leaving, files_named_in(own_files, code, data))
         # Only single files, because the task may lie beside the site's keys.
         files = [code / name for name in (*files_of(source), *source.modules)]
         readable = [data, *links.entrances, *files, *(fetched.paths if fetched else ())]
@@ -72,30 +76,30 @@ class Launches:
         return Sandbox(tuple(map(os.path.abspath, readable)), tuple(map(str, hidden)), cache)
 
 
-def _warn_of_unseen(links: list[str], files: list[str]) -> None:
+def _warn_of_hidden_files(links: list[str], files: list[str]) -> None:
     if links:
         _log.warning(
-            f"the task will not see {some(links)}, because the sandbox follows no link out of "
-            "the data. Move or mount the targets into the data, or name a folder that has both."
+            f"the task will not see {format_names(links)}, because the sandbox follows no link out "
+            "of the data. Move or mount the targets into the data, or name a folder that has both."
         )
     if files:
         _log.warning(
-            f"the task's code names {some(files)}, which the sandbox hides. If the task needs such "
-            "a file, move it into the data, and read it from self.data_dir."
+            f"the task's code names {format_names(files)}, which the sandbox hides. If the task "
+            "needs such a file, move it into the data, and read it from self.data_dir."
         )
 
 
-def files_of(source: Source) -> CodeFiles:
+def files_of(source: TaskSource) -> CodeFiles:
     """Returns the task's file, and the local modules that it imports."""
     if source.task is None:
         return {}
-    file, kind = place_of(source.task, Path())
+    file, kind = locate_class(source.task, Path())
     return task_files(f"{file.name}:{kind}", file)
 
 
-def with_whole_paths(source: Source) -> Source:
+def with_absolute_paths(source: TaskSource) -> TaskSource:
     """Returns the source for a child that has another current folder."""
-    task = source.task and ":".join(map(str, place_of(source.task, Path())))
+    task = source.task and ":".join(map(str, locate_class(source.task, Path())))
     data = source.data
     if data is not None:
         data = data.resolve() if ".." in data.parts else data.absolute()
@@ -104,8 +108,8 @@ def with_whole_paths(source: Source) -> Source:
 
 def _fetch(models: tuple[str, ...], check: Callable[[], None]) -> Fetched:
     _log.info(f"fetching {', '.join(models)} from the hub, unless its cache has them")
-    with meanwhile(Stretch.HUB), closing(ChildProcess(Launch(), check)) as child:
-        reply = child.ask(Fetch(models=models), check)
+    with meanwhile(WorkPhase.HUB), closing(ChildProcess(Launch(), check)) as child:
+        reply = child.ask(FetchModels(models=models), check)
     if isinstance(reply, Failure):
         raise UserError(reply.text)
     return reply

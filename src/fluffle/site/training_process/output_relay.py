@@ -16,12 +16,12 @@ _CONTROLS = re.compile(r"\x1b\[[0-9;?]*[A-Za-z]|[\x00-\x08\x0b\x0c\x0e-\x1f\x7f-
 _TAIL = 700
 
 
-def plain(text: str) -> str:
+def strip_control_chars(text: str) -> str:
     """Returns a child's text without the characters that could control a terminal."""
     return _CONTROLS.sub("", text)
 
 
-class Output:
+class OutputRelay:
     """Copies a pipe to stderr in a thread, and remembers the end."""
 
     def __init__(self, pipe: IO[bytes]) -> None:
@@ -31,7 +31,7 @@ class Output:
 
     def show(self, text: str) -> None:
         """Write this text to stderr."""
-        text = plain(text)
+        text = strip_control_chars(text)
         self._tail = (self._tail + text)[-_TAIL:]
         with suppress(OSError, ValueError):  # a closed stderr must not block the child
             print(text, end="", file=sys.stderr, flush=True)

@@ -18,8 +18,14 @@ from typing import IO, NamedTuple, cast
 from fluffle.base.errors import printable
 from fluffle.schemas import DecodeError, UserError
 from fluffle.site.training_process.framing import GREETING, frame_of, read_frame
-from fluffle.site.training_process.output_relay import Output, plain
-from fluffle.site.training_process.protocol import Failure, LogLine, Position, Reply, Request
+from fluffle.site.training_process.output_relay import OutputRelay, strip_control_chars
+from fluffle.site.training_process.protocol import (
+    ChildRequest,
+    Failure,
+    LogLine,
+    ProgressSnapshot,
+    Reply,
+)
 from fluffle.site.training_process.sandbox import CHILD, Sandbox
 from fluffle.worker.training.progress import mirroring
 
@@ -123,7 +129,7 @@ class ChildProcess:
             ) from None
         self._requests = cast(IO[bytes], self._process.stdin)
         self._replies = cast(IO[bytes], self._process.stdout)
-        self._output = Output(cast(IO[bytes], self._process.stderr))
+        self._output = OutputRelay(cast(IO[bytes], self._process.stderr))
         os.set_blocking(self._requests.fileno(), False)
         try:
             self._await_greeting()
@@ -136,7 +142,7 @@ class ChildProcess:
         """See ``Child``."""
         return self._requests.closed or self._process.poll() is not None
 
-    def ask(self, request: Request[Reply], check: Callable[[], None]) -> Reply | Failure:
+    def ask(self, request: ChildRequest[Reply], check: Callable[[], None]) -> Reply | Failure:
         """See ``Child``. Raises: ChildLost without a valid reply."""
         self._check = check
         self._is_busy = True
@@ -187,12 +193,17 @@ class ChildProcess:
     def _await(self, kind: type[Reply]) -> Reply | Failure:
         with mirroring() as mirror:
             while True:
-                value = read_frame(self._fill, (kind, Failure, Position, LogLine))
-                if isinstance(value, Position):
+                value = read_frame(self._fill, (kind, Failure, ProgressSnapshot, LogLine))
+                if isinstance(value, ProgressSnapshot):
                     mirror.show(value.beats, value.loop, value.step, value.places)
                 elif isinstance(value, LogLine):
                     limits = value.model_dump(include={"kind", "every_s"}, exclude_none=True)
-                    _log.log(value.level, "%s", plain(value.text[:_MAX_LOG_LINE]), extra=limits)
+                    _log.log(
+                        value.level,
+                        "%s",
+                        strip_control_chars(value.text[:_MAX_LOG_LINE]),
+                        extra=limits,
+                    )
                 else:
                     return cast("Reply | Failure", value)
 

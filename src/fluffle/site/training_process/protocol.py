@@ -51,8 +51,8 @@ class Value(BaseModel):
 # ---- from the child, at any time
 
 
-class Position(Value):
-    """Where the work stands: the child's ``Pulse``."""
+class ProgressSnapshot(Value):
+    """Where the work stands: the child's ``WorkProgress``."""
 
     beats: int
     #: Identifies the loop whose steps are counted; 0 outside such a loop.
@@ -101,17 +101,17 @@ class Loaded(Value):
     misfits: list[str] = []
 
 
-class Part(Value):
+class ExamplesSummary(Value):
     """The examples that one method of the task has returned."""
 
     count: ExampleCount
     fingerprint: Line
 
 
-class Description(Value):
+class DataSummary(Value):
     """What the task has read, by method."""
 
-    parts: dict[Literal["dataset()", "validation()", "test()"], Part]
+    parts: dict[Literal["dataset()", "validation()", "test()"], ExamplesSummary]
 
 
 class RowMarks(Value):
@@ -126,7 +126,7 @@ class RowMarks(Value):
     targets: Line
 
 
-class Weights(Value):
+class FirstWeights(Value):
     """A model's first weights."""
 
     tensors: Tensors
@@ -200,7 +200,7 @@ class Saved(Value):
     classes: tuple[Line, ...] | None
 
 
-class Piece(Value):
+class FileChunk(Value):
     """Some bytes of a saved file."""
 
     content: Annotated[NDArray[np.uint8], _vector_of(np.uint8)]
@@ -211,7 +211,7 @@ class Piece(Value):
 Reply = TypeVar("Reply", bound=Value)
 
 
-class Request(Value, Generic[Reply]):
+class ChildRequest(Value, Generic[Reply]):
     """The child answers with a ``Reply`` or a ``Failure``."""
 
     @classmethod
@@ -222,7 +222,7 @@ class Request(Value, Generic[Reply]):
         return kind
 
 
-class Source(Value):
+class TaskSource(Value):
     """The code and the data that a site has chosen."""
 
     #: ``PATH/FILE.py:Class``. None: the plan's task, in the folder that ``FLUFFLE_TASK`` names.
@@ -261,45 +261,45 @@ class SitePlan(Value):
         return plan.in_run(self.run) if self.run else plan
 
 
-class Fetch(Request[Fetched]):
+class FetchModels(ChildRequest[Fetched]):
     """Download these models of the hub. Only a child without a task gets this request."""
 
     models: tuple[str, ...]
 
 
-class Load(Request[Loaded]):
+class Load(ChildRequest[Loaded]):
     """Check the table, and import the code. A child does this once."""
 
-    source: Source
+    source: TaskSource
     #: None: no run has come yet, and the site only tries its task.
     plan: SitePlan | None
     log_level: int
 
 
-class Open(Request[Done]):
+class Open(ChildRequest[Done]):
     """Read the data. The next requests are about this plan."""
 
     plan: SitePlan
 
 
-class Describe(Request[Description]):
+class Describe(ChildRequest[DataSummary]):
     """Tell what the task has read."""
 
 
-class MarkRows(Request[RowMarks]):
+class MarkRows(ChildRequest[RowMarks]):
     """Hash the examples with this salt."""
 
     salt: str
 
 
-class Initialise(Request[Weights]):
+class Initialise(ChildRequest[FirstWeights]):
     """Make first weights."""
 
     #: Whether the site trains without the others (``plan_alone``).
     alone: bool
 
 
-class Train(Request[Trained]):
+class Train(ChildRequest[Trained]):
     """Train once."""
 
     alone: bool
@@ -307,7 +307,7 @@ class Train(Request[Trained]):
     job: Job
 
 
-class Evaluate(Request[Measured]):
+class Evaluate(ChildRequest[Measured]):
     """Measure weights on the held-out examples."""
 
     alone: bool
@@ -315,20 +315,20 @@ class Evaluate(Request[Measured]):
     scope: Scope
 
 
-class Score(Request[Scores]):
+class Score(ChildRequest[Scores]):
     """Compute the model's output for each held-out example."""
 
     weights: Tensors
     scope: Scope
 
 
-class ReadColumns(Request[RawColumns]):
+class ReadColumns(ChildRequest[RawColumns]):
     """Read the data for statistics, instead of ``Open``."""
 
     plan: SitePlan
 
 
-class Save(Request[Saved]):
+class Save(ChildRequest[Saved]):
     """Write a version into the scratch folder, in place of the one before."""
 
     weights: Tensors
@@ -336,7 +336,7 @@ class Save(Request[Saved]):
     is_best: bool
 
 
-class ReadPiece(Request[Piece]):
+class ReadChunk(ChildRequest[FileChunk]):
     """Return bytes of a saved file. The service never opens the scratch folder, which may have
     links, or be on another machine.
     """
@@ -346,9 +346,9 @@ class ReadPiece(Request[Piece]):
     size: int
 
 
-REQUESTS: tuple[type[Request[Any]], ...] = (
-    *(Fetch, Load, Open, Describe, MarkRows, ReadColumns),
-    *(Initialise, Train, Evaluate, Score, Save, ReadPiece),
+REQUESTS: tuple[type[ChildRequest[Any]], ...] = (
+    *(FetchModels, Load, Open, Describe, MarkRows, ReadColumns),
+    *(Initialise, Train, Evaluate, Score, Save, ReadChunk),
 )
 
 
@@ -360,7 +360,7 @@ class Child(Protocol):
         """Whether it is known that no request can be answered."""
         ...
 
-    def ask(self, request: Request[Reply], check: Callable[[], None]) -> Reply | Failure:
+    def ask(self, request: ChildRequest[Reply], check: Callable[[], None]) -> Reply | Failure:
         """check: called regularly. It may raise an error, which ends the child."""
         ...
 

@@ -18,21 +18,21 @@ from fluffle.schemas.study.statistics import (
 from fluffle.schemas.tables.columns import has_files
 from fluffle.schemas.wire.field_types import MAX_METRIC
 from fluffle.site.training_process.protocol import RawColumn, RawColumns
-from fluffle.worker.data.alignment import description_of, encoded_of
+from fluffle.worker.data.alignment import description_of, encoded_table_of
 from fluffle.worker.data.declared_classes import columns_of, names_of
 from fluffle.worker.data.file_cells import FileCells
 from fluffle.worker.data.nested_arrays import (
-    are_measured,
-    count_of,
+    are_continuous,
+    count_examples,
     is_structured,
     labels_of,
     named_leaves,
 )
 from fluffle.worker.data.raw_table import Encoded, RawTable
-from fluffle.worker.data.reading_context import reading
+from fluffle.worker.data.reading_context import reading_context
 from fluffle.worker.tasks.registry import open_data, users_code
 from fluffle.worker.tasks.task import StreamedTask, Task, examples_of
-from fluffle.worker.tasks.torch.task import TorchTask, part_read
+from fluffle.worker.tasks.torch.task import TorchTask, loaded_part
 from fluffle.worker.type_aliases import Nested
 
 #: The number of values that are converted at once.
@@ -42,24 +42,24 @@ _CHUNK = 2**22
 def read_columns(plan: Plan) -> RawColumns:
     """Returns the columns of the plan's task, even if its encoding still lacks values."""
     unfinished: list[RawTable] = []
-    with reading(unfinished=unfinished):
+    with reading_context(unfinished=unfinished):
         task = open_data(plan)
-        with reading(among_sites=True), users_code(task):
+        with reading_context(among_sites=True), users_code(task):
             examples = examples_of(task, "dataset")
-    if unfinished and encoded_of(examples) is None:
+    if unfinished and encoded_table_of(examples) is None:
         return RawColumns(refusal="changed")
     return raw_columns_of(task)
 
 
 def raw_columns_of(task: Task) -> RawColumns:
     """Returns the columns of ``task.dataset()``. Raises: the errors of the task."""
-    has_items = isinstance(task, TorchTask) and part_read(task, "dataset").items is not None
+    has_items = isinstance(task, TorchTask) and loaded_part(task, "dataset").items is not None
     if (has_items and not has_files(task._fluffle_columns)) or isinstance(task, StreamedTask):
         return RawColumns(refusal="stream")
     x, y = training = examples_of(task, "dataset")
     description = description_of(training)
     labels = _class_labels(task, y)
-    encoded = encoded_of(training)
+    encoded = encoded_table_of(training)
     names = names_of(task.columns) or description.columns or None
     inputs = _table_columns(encoded) if encoded else _columns(x, "x", names)
     targets = _columns(y, "y", None) if labels is None else ()
@@ -68,7 +68,7 @@ def raw_columns_of(task: Task) -> RawColumns:
     if len(found) > MAX_COLUMNS:
         return RawColumns(refusal="width")
     return RawColumns(
-        examples=count_of(y),
+        examples=count_examples(y),
         columns=found,
         labels=labels,
         classes=names_of(task.classes),
@@ -79,7 +79,7 @@ def raw_columns_of(task: Task) -> RawColumns:
 def _class_labels(task: Task, y: Nested) -> NDArray[np.int64] | None:
     """Returns the number of each example's class; None if the targets are not classes."""
     labels = labels_of(y)
-    if labels is None or labels.dtype.kind not in "iubf" or are_measured(labels):
+    if labels is None or labels.dtype.kind not in "iubf" or are_continuous(labels):
         return None
     loss = str(getattr(task.loss, "name", task.loss) or "crossentropy")  # a TorchTask's default
     if task.classes is None and "crossentropy" not in loss.replace("_", "").lower():

@@ -11,26 +11,26 @@ from typing import Any, cast
 import numpy as np
 
 from fluffle.base.errors import causes_of, describe, origin_of
-from fluffle.base.output_files import trying_to
+from fluffle.base.output_files import explain_os_errors
 from fluffle.base.tracebacks import show_once
 from fluffle.base.user_frames import own_frames
-from fluffle.plugins.user_code import bytes_of, explain, file_of, place_of
+from fluffle.plugins.user_code import bytes_of, explain, file_of, locate_class
 from fluffle.schemas import Plan, UserError
 from fluffle.schemas.metadata.provenance import DataDescription
 from fluffle.site.training_process import protocol
 from fluffle.site.training_process.hub_download import fetch
-from fluffle.site.training_process.protocol import Failure, Reply, Request, Source
+from fluffle.site.training_process.protocol import ChildRequest, Failure, Reply, TaskSource
 from fluffle.site.training_process.raw_columns import read_columns
 from fluffle.site.training_process.row_hashes import marks_of
 from fluffle.site.training_process.scratch_folder import Scratch
 from fluffle.site.training_process.study_imports import prefer_modules
-from fluffle.worker.data.reading_context import reading
+from fluffle.worker.data.reading_context import reading_context
 from fluffle.worker.engines.device_choice import say_device
-from fluffle.worker.engines.plan_cache import PerPlan
+from fluffle.worker.engines.plan_cache import PlanCache
 from fluffle.worker.engines.registry import expected_engine, make_tried_trainer
 from fluffle.worker.engines.runtime import configure
-from fluffle.worker.files.study_data import study_fit
-from fluffle.worker.services.turn_answers import numbers
+from fluffle.worker.files.study_data import match_study_data
+from fluffle.worker.services.turn_answers import sanitise_metrics
 from fluffle.worker.tasks import data_description, registry
 from fluffle.worker.tasks.task import Task
 from fluffle.worker.training.interface import LocalTrainer, ScoringTrainer
@@ -40,8 +40,8 @@ from fluffle.worker.training.progress import beat
 _log = logging.getLogger(__name__)
 
 
-class Computation:
-    """A ``Child`` in this process. It serves one ``Source``."""
+class RequestHandler:
+    """A ``Child`` in this process. It serves one ``TaskSource``."""
 
     has_ended = False
 
@@ -50,18 +50,18 @@ class Computation:
         open_task: Callable[[Plan], Task] = registry.open_data,
         make_trainer: Callable[[Plan], LocalTrainer] = make_tried_trainer,
     ) -> None:
-        self._tasks = PerPlan(open_task)
-        self._trainers = PerPlan(make_trainer)
+        self._tasks = PlanCache(open_task)
+        self._trainers = PlanCache(make_trainer)
         self._scratch = Scratch()
         self._plan: Plan
         #: The file whose lines an error names.
         self._file = Path()
         self._validates = False
 
-    def ask(self, request: Request[Reply], check: object = None) -> Reply | Failure:
+    def ask(self, request: ChildRequest[Reply], check: object = None) -> Reply | Failure:
         """As ``Child.ask``, but nothing can interrupt it."""
         try:
-            with reading(at_site=True, validates=self._validates):
+            with reading_context(at_site=True, validates=self._validates):
                 return cast(Reply, self._reply_to(request))
         except BaseException as error:  # a task may also call sys.exit()
             return _failure(error, self._file)
@@ -77,9 +77,9 @@ class Computation:
     def _trainer(self, alone: bool) -> LocalTrainer:
         return self._trainers.of(plan_alone(self._plan) if alone else self._plan)
 
-    def _reply_to(self, request: Request[Any]) -> protocol.Value:
+    def _reply_to(self, request: ChildRequest[Any]) -> protocol.Value:
         match request:
-            case protocol.Fetch():
+            case protocol.FetchModels():
                 return fetch(request.models)
             case protocol.Load():
                 self._validates = request.source.validates
@@ -96,18 +96,18 @@ class Computation:
                 return read_columns(request.plan.plan)
             case protocol.Save():
                 return self._scratch.save(self._task, self._plan, request)
-            case protocol.ReadPiece():
+            case protocol.ReadChunk():
                 return self._scratch.read(request)
         return self._compute(request)
 
-    def _compute(self, request: Request[Any]) -> protocol.Value:
+    def _compute(self, request: ChildRequest[Any]) -> protocol.Value:
         match request:
             case protocol.Initialise():
-                return protocol.Weights(tensors=self._trainer(request.alone).initial())
+                return protocol.FirstWeights(tensors=self._trainer(request.alone).initial())
             case protocol.Train():
                 result = self._trainer(request.alone).train(request.base, request.job)
                 return protocol.Trained(
-                    metrics=numbers(result.metrics),
+                    metrics=sanitise_metrics(result.metrics),
                     examples=result.examples,
                     tensors=result.tensors,
                     extra=result.extra,
@@ -131,20 +131,20 @@ def _load(request: protocol.Load) -> protocol.Loaded:
         return protocol.Loaded(misfits=misfits)
     configure(1)  # before the task's code, which may import TensorFlow
     if source.task is not None:
-        file, _ = place_of(source.task, Path())
+        file, _ = locate_class(source.task, Path())
         _check_unchanged(file, source.file_sha256)
         prefer_modules(file.parent, source.modules)
-    registry.use(source.task, source.data, source.mapping)
+    registry.set_local_task(source.task, source.data, source.mapping)
     if request.plan is None:
         say_device(expected_engine(source.task))
     return protocol.Loaded()
 
 
-def _misfits(plan: Plan, source: Source) -> list[str]:
+def _misfits(plan: Plan, source: TaskSource) -> list[str]:
     """Returns the run's columns that today's export does not fit."""
     if not (plan.task.columns and source.data and source.checks_table):
         return []
-    fit = study_fit(source.data, plan.task.columns, source.mapping, lambda *_: beat())
+    fit = match_study_data(source.data, plan.task.columns, source.mapping, lambda *_: beat())
     try:
         fit.check()
     except UserError as error:  # its text has cells, which stay at the site
@@ -154,16 +154,16 @@ def _misfits(plan: Plan, source: Source) -> list[str]:
 
 def _check_unchanged(file: Path, sha256: str) -> None:
     """A child may start long after the policy has allowed the file."""
-    with trying_to(f"read the task {file}"):
+    with explain_os_errors(f"read the task {file}"):
         if sha256 and hashlib.sha256(bytes_of(file)).hexdigest() != sha256:
             raise UserError(f"{file} has changed during the run. Start the site again.")
 
 
-def _description_of(task: Task) -> protocol.Description:
+def _description_of(task: Task) -> protocol.DataSummary:
     with registry.users_code(task):
         found = data_description.describe(task, DataDescription())
-    wanted = {"parts": {"__all__": {*protocol.Part.model_fields}}}
-    return protocol.Description.model_validate(found.model_dump(include=wanted))
+    wanted = {"parts": {"__all__": {*protocol.ExamplesSummary.model_fields}}}
+    return protocol.DataSummary.model_validate(found.model_dump(include=wanted))
 
 
 def _failure(error: BaseException, file: Path) -> Failure:

@@ -8,14 +8,14 @@ from typing import Any
 
 import numpy as np
 
-from fluffle.base.global_random import seeded
+from fluffle.base.global_random import temporary_seed
 from fluffle.site.training_process.protocol import Marks, RowMarks
 from fluffle.worker.data.alignment import description_of
 from fluffle.worker.data.fingerprints import facts_of
 from fluffle.worker.data.groups import numbered_groups
 from fluffle.worker.data.nested_arrays import leaves
 from fluffle.worker.tasks.task import Task, examples_of
-from fluffle.worker.tasks.torch.task import TorchTask, part_read
+from fluffle.worker.tasks.torch.task import TorchTask, loaded_part
 
 
 def marks_of(task: Task, salt: str) -> RowMarks:
@@ -46,15 +46,15 @@ def _marks_of_part(task: Task, part: str, key: bytes) -> Marks:
     if groups is not None and _has_groups(task):
         names, places = numbered_groups(groups)
         return np.take(_hashes(names.tolist(), key), places)
-    items = part_read(task, part).items if isinstance(task, TorchTask) else None
+    items = loaded_part(task, part).items if isinstance(task, TorchTask) else None
     if items is not None:
-        return _hashes(_each(items), key)
+        return _hashes(_iter_seeded(items), key)
     return _hashes(zip(*map(np.asarray, leaves(examples.x)), strict=True), key)
 
 
-def _each(items: Any) -> Iterator[Any]:
+def _iter_seeded(items: Any) -> Iterator[Any]:
     for index in range(len(items)):
-        with seeded(0):  # an item may change at random
+        with temporary_seed(0):  # an item may change at random
             item = items[index]
         yield item
 

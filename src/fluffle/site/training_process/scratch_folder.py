@@ -8,10 +8,10 @@ from pathlib import Path
 
 import numpy as np
 
-from fluffle.base.output_files import trying_to
+from fluffle.base.output_files import explain_os_errors
 from fluffle.schemas import Plan
 from fluffle.schemas.metadata.table_encoding import ENCODING_SUFFIX
-from fluffle.site.training_process.protocol import Piece, ReadPiece, Save, Saved
+from fluffle.site.training_process.protocol import FileChunk, ReadChunk, Save, Saved
 from fluffle.worker.data.declared_classes import names_of
 from fluffle.worker.data.reader_log import JOURNAL
 from fluffle.worker.engines.model_files import BEST, saves_trained
@@ -31,7 +31,7 @@ class Scratch:
         """Raises: UserError if the task's code fails, or the folder is full."""
         self.clear()
         stem = "best" if request.is_best else "model"
-        with trying_to(f"write the model to {tempfile.gettempdir()}"):
+        with explain_os_errors(f"write the model to {tempfile.gettempdir()}"):
             folder = self._folder = Path(tempfile.mkdtemp(prefix="fluffle-model-"))
             with users_code(task):
                 file = _write_model(task, plan, request, folder / stem)
@@ -44,12 +44,12 @@ class Scratch:
             classes=names_of(task.classes),
         )
 
-    def read(self, request: ReadPiece) -> Piece:
+    def read(self, request: ReadChunk) -> FileChunk:
         """Returns no bytes if nothing is saved, as in a child that has replaced another one."""
         if self._folder is None:
-            return Piece(content=np.empty(0, np.uint8))
+            return FileChunk(content=np.empty(0, np.uint8))
         file = self._folder / request.name
-        return Piece(content=np.fromfile(file, np.uint8, request.size, offset=request.start))
+        return FileChunk(content=np.fromfile(file, np.uint8, request.size, offset=request.start))
 
     def clear(self) -> None:
         """Delete the folder."""

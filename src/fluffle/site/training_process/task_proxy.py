@@ -17,19 +17,19 @@ from typing import Protocol
 from fluffle.base.errors import printable
 from fluffle.schemas import Plan, UserError
 from fluffle.site.policy.rules import SitePolicy
-from fluffle.site.training_process.launcher import Launches, files_of, with_whole_paths
+from fluffle.site.training_process.launcher import Launcher, files_of, with_absolute_paths
 from fluffle.site.training_process.process import ChildEnded, ChildLost, TaskFailed
 from fluffle.site.training_process.protocol import (
     Child,
+    ChildRequest,
     Failure,
     Load,
     Open,
     RawColumns,
     ReadColumns,
     Reply,
-    Request,
     SitePlan,
-    Source,
+    TaskSource,
 )
 from fluffle.worker.tasks.task_hash_check import OtherTask
 
@@ -44,13 +44,13 @@ _IN_SANDBOX = (
 class Ask(Protocol):
     """A function that returns the child's reply."""
 
-    def __call__(self, request: Request[Reply]) -> Reply:
+    def __call__(self, request: ChildRequest[Reply]) -> Reply:
         """Raises: TaskFailed if there is no result; Interrupted."""
         ...
 
 
 class Supervisor:
-    """Hears what a ``SiteTask`` does, and may interrupt it. This base class lets everything be."""
+    """Hears what a ``TaskProxy`` does, and may interrupt it. This base class lets everything be."""
 
     def check_start(self) -> None:
         """Called regularly while a child starts. May raise ``Interrupted``."""
@@ -58,22 +58,22 @@ class Supervisor:
     def check_work(self) -> None:
         """Called regularly while a child works. May raise ``Interrupted``."""
 
-    def on_start(self, source: Source, sandbox: bool) -> None:
+    def on_start(self, source: TaskSource, sandbox: bool) -> None:
         """Called before a new child gets the task's code."""
 
     def on_open(self, plan: Plan, ask: Ask) -> None:
         """Called whenever a child has read the data."""
 
 
-class SiteTask:
+class TaskProxy:
     """Has at most one child. Each method that needs it raises a UserError if it cannot start,
     ``OtherTask`` if the table does not fit, and the errors of ``Ask``.
     """
 
     def __init__(
         self,
-        source: Source,
-        launches: Launches,
+        source: TaskSource,
+        launches: Launcher,
         policy: Callable[[], SitePolicy],
         supervisor: Supervisor | None = None,
     ) -> None:
@@ -101,7 +101,7 @@ class SiteTask:
             self._supervisor.on_open(plan, self._ask)
         self._opened = plan
 
-    def ask(self, plan: Plan, request: Request[Reply]) -> Reply:
+    def ask(self, plan: Plan, request: ChildRequest[Reply]) -> Reply:
         """Returns the reply of a child that has read the plan's data."""
         try:
             self.open(plan)
@@ -148,7 +148,7 @@ class SiteTask:
             )
         source = self._source
         if sandbox or self._launches.launch.launcher:
-            source = with_whole_paths(source)
+            source = with_absolute_paths(source)
         models = self._hub_models(plan) if plan else ()
         self._child = self._launches.start(source, sandbox, models, self._supervisor.check_start)
         self._has_sandbox = sandbox
@@ -174,7 +174,7 @@ class SiteTask:
             )
         return tuple(name for name in models if name not in unknown)
 
-    def _ask(self, request: Request[Reply]) -> Reply:
+    def _ask(self, request: ChildRequest[Reply]) -> Reply:
         assert self._child is not None, "every request follows _load"
         limit_s = self._policy().code.time_limit_s or math.inf
         deadline = time.monotonic() + limit_s

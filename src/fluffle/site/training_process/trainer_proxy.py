@@ -8,21 +8,21 @@ from dataclasses import dataclass
 
 from fluffle.base.errors import printable
 from fluffle.schemas import Plan, Tensors
-from fluffle.schemas.tensors import misfit, model_groups, spec
+from fluffle.schemas.tensors import model_groups, spec, spec_mismatch
 from fluffle.schemas.weights.extras import checked_extras
 from fluffle.site.policy.rules import MADE_BY_STEPS
 from fluffle.site.training_process.process import InvalidReply
 from fluffle.site.training_process.protocol import Evaluate, Initialise, Score, Train, Trained
-from fluffle.site.training_process.task_proxy import SiteTask
+from fluffle.site.training_process.task_proxy import TaskProxy
 from fluffle.worker.metrics.predictions import Array
 from fluffle.worker.training.interface import ALL, Job, Scope, TrainingResult
 
 
 @dataclass(frozen=True)
-class ChildTrainer:
-    """A ``LocalTrainer`` and a ``ScoringTrainer``. Its methods raise the errors of ``SiteTask``."""
+class TrainerProxy:
+    """A ``LocalTrainer`` and a ``ScoringTrainer``. It raises the errors of ``TaskProxy``."""
 
-    task: SiteTask
+    task: TaskProxy
     plan: Plan
     #: Whether the site trains without the others (``plan_alone``).
     alone: bool = False
@@ -68,4 +68,4 @@ class ChildTrainer:
                 return f"only a step of [[update]] may make {name}"
         wanted = spec(weights)
         sent = trained.tensors | model_groups(trained.extra)
-        return misfit(spec(trained.tensors), wanted) or misfit(spec(sent), wanted)
+        return spec_mismatch(spec(trained.tensors), wanted) or spec_mismatch(spec(sent), wanted)

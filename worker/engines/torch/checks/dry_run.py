@@ -13,10 +13,10 @@ from weakref import WeakSet, WeakValueDictionary
 import numpy as np
 import torch
 
-from fluffle.base.global_random import seeded
+from fluffle.base.global_random import temporary_seed
 from fluffle.plugins.registry import error_line
 from fluffle.schemas import Experiment, Plan, UserError
-from fluffle.worker.checks.data_warnings import doubt_without_model
+from fluffle.worker.checks.data_warnings import warn_without_model
 from fluffle.worker.checks.labels import check_arrays
 from fluffle.worker.checks.logger import log
 from fluffle.worker.checks.metrics import check_metrics
@@ -25,28 +25,34 @@ from fluffle.worker.engines.torch.checks.metrics import try_metrics
 from fluffle.worker.engines.torch.checks.outputs import (
     advice,
     check_targets,
-    doubt_counted,
-    doubt_outputs,
+    warn_about_outputs,
+    warn_about_targets,
 )
 from fluffle.worker.engines.torch.checks.task_summary import (
     check_label,
     log_label,
     log_training_step,
 )
-from fluffle.worker.engines.torch.contract.probe import Probe
+from fluffle.worker.engines.torch.contract.probe import TaskProbe
 from fluffle.worker.engines.torch.contract.resolution import warnings_of
-from fluffle.worker.engines.torch.device.error_hints import naming_remedies
+from fluffle.worker.engines.torch.device.error_hints import explain_gpu_errors
 from fluffle.worker.engines.torch.device.memory import note_training
 from fluffle.worker.engines.torch.device.selection import on_one_core
 from fluffle.worker.engines.torch.lightning_counters import REMEDY
 from fluffle.worker.engines.torch.model.peft_adapters import warning_of_base
-from fluffle.worker.engines.torch.model.weights import Weights, new_model
-from fluffle.worker.engines.torch.step.metric_meter import Meter
-from fluffle.worker.engines.torch.tensors import shown, view_of
+from fluffle.worker.engines.torch.model.weights import ModuleWeights, new_model
+from fluffle.worker.engines.torch.step.metric_meter import MetricMeter
+from fluffle.worker.engines.torch.tensors import describe_value, view_of
 from fluffle.worker.engines.torch.trainer import TorchTrainer
 from fluffle.worker.tasks.registry import load_task, users_code
 from fluffle.worker.tasks.task import Task, examples_of
-from fluffle.worker.tasks.torch.task import TorchTask, has_collate, has_step, loading_of, part_read
+from fluffle.worker.tasks.torch.task import (
+    TorchTask,
+    has_collate,
+    has_step,
+    loaded_part,
+    loading_of,
+)
 from fluffle.worker.type_aliases import Nested
 
 #: The number of examples that are read twice. A random flip leaves fewer examples equal by chance.
@@ -67,7 +73,7 @@ _tried: WeakSet[Task] = WeakSet()
 def try_out(plan: Plan, experiment: Experiment | None = None) -> None:
     """Try the training examples; with an experiment, also the test examples."""
     # On a busy machine, several threads would mostly wait for each other.
-    with on_one_core(), naming_remedies(), users_code(load_task(plan)):
+    with on_one_core(), explain_gpu_errors(), users_code(load_task(plan)):
         _try_parts(plan, experiment)
 
 
@@ -89,30 +95,30 @@ def _try_parts(plan: Plan, experiment: Experiment | None) -> None:
         probe = trainer.prepared(part, training=part == "dataset")
         metrics, outputs = _try_batch(trainer, probe)
         if warns and part == parts[-1]:
-            doubt_outputs(probe, outputs)
-            _doubt_test_batches(trainer.prepared(part, training=False))
+            warn_about_outputs(probe, outputs)
+            _warn_of_random_collate(trainer.prepared(part, training=False))
         if part == "test":
             metrics |= try_metrics(trainer, warns)
             check_metrics(metrics, experiment, task, probe.objective.resolved.ignored)
         else:
             check_metrics(metrics, None)
     check_label(task)
-    with seeded(trainer.plan.seed):
+    with temporary_seed(trainer.plan.seed):
         trainer.sampler.drawn()
-    has_inputs = all(part_read(task, part).items is None for part in parts)
+    has_inputs = all(loaded_part(task, part).items is None for part in parts)
     if has_test and has_inputs:
         _refuse_own_collate(task)
     probe = trainer.prepared("dataset", training=True)
     repeats = _warn_of_own_generator(trainer, probe) if warns else False
     _try_again(trainer, probe, warns=repeats)
     if warns:
-        doubt_without_model(task, has_test, has_inputs, probe.objective.takes_classes)
+        warn_without_model(task, has_test, has_inputs, probe.objective.takes_classes)
         _warn_of_named_frozen(plan, trainer.weights)
         log_label(task)
         log_training_step(task, trainer.model)
-        doubt_counted(probe)
+        warn_about_targets(probe)
         if probe.size < plan.training.batch_size:
-            _doubt_parts(probe)
+            _warn_of_micro_batches(probe)
         others = warning_of_base(trainer.model), trainer.sampler.warning()
         for line in filter(None, [*warnings_of(task).values(), *others]):
             log.warning("%s", line)
@@ -142,14 +148,14 @@ def _with_new_model(plan: Plan) -> TorchTrainer:
 
 def _refuse_own_collate(task: TorchTask) -> None:
     has_own = has_collate(task) or loading_of(task).test_collate
-    if has_own and not part_read(task, "dataset").is_of_tensors:
+    if has_own and not loaded_part(task, "dataset").is_of_tensors:
         raise UserError(
             "collate has no effect, because the examples are arrays, which Fluffle cuts into "
             "batches itself. Pass a TensorDataset, or use augment or preprocess instead."
         )
 
 
-def _doubt_parts(probe: Probe) -> None:
+def _warn_of_micro_batches(probe: TaskProbe) -> None:
     """Warn if micro batches do not give the gradient of the whole batch."""
     objective = probe.objective
     is_open = objective.has_own_loss and loading_of(objective.task).batch_weight is None
@@ -178,14 +184,14 @@ def _bytes_in(values: Nested) -> tuple[bytes, ...]:
     return tuple(view_of(one.to_dense()).tobytes() for one in tensors)
 
 
-def _doubt_test_batches(probe: Probe) -> None:
+def _warn_of_random_collate(probe: TaskProbe) -> None:
     """Warn if the ``collate`` of the trainings changes the examples of evaluations at random."""
     task = probe.objective.task
     if not has_collate(task) or loading_of(task).test_collate:
         return
     made = set()
     for seed in range(_COMPARED // 2):
-        with seeded(seed):
+        with temporary_seed(seed):
             made.add(hash(_bytes_in(probe.batches.take(probe.indices, seeds_items=True)[:2])))
     if len(made) > 1:
         log.warning(
@@ -194,12 +200,12 @@ def _doubt_test_batches(probe: Probe) -> None:
         )
 
 
-def _warn_of_own_generator(trainer: TorchTrainer, probe: Probe) -> bool:
+def _warn_of_own_generator(trainer: TorchTrainer, probe: TaskProbe) -> bool:
     """Warn if the seed does not decide what a training batch contains. Returns whether it does."""
     indices = np.arange(_COMPARED, dtype=np.int32) % len(probe.batches)
 
     def inputs() -> object:
-        with seeded(probe.seed):
+        with temporary_seed(probe.seed):
             drawn = trainer.sampler.drawn().tobytes()
             batches = probe.batches.of(indices, len(probe.indices))
             return drawn, [_bytes_in(trainer.task.augment(batch.x)) for _, batch in batches]
@@ -214,7 +220,7 @@ def _warn_of_own_generator(trainer: TorchTrainer, probe: Probe) -> bool:
     return repeats
 
 
-def _try_again(trainer: TorchTrainer, probe: Probe, warns: bool) -> None:
+def _try_again(trainer: TorchTrainer, probe: TaskProbe, warns: bool) -> None:
     """Check that the loss depends on what it should. The trial moves the weights, because only then
     does an averaged teacher change.
     """
@@ -222,7 +228,7 @@ def _try_again(trainer: TorchTrainer, probe: Probe, warns: bool) -> None:
     first = float(probe.result(_MOVED).loss.detach())
     trainer.weights.check_frozen()
 
-    def differs(other: Probe) -> bool:
+    def differs(other: TaskProbe) -> bool:
         return abs(float(other.result(_MOVED).loss.detach()) - first) > _ROUNDING * abs(first)
 
     for value in _LATER if trainer.counters.read else ():
@@ -249,12 +255,12 @@ def _try_again(trainer: TorchTrainer, probe: Probe, warns: bool) -> None:
         )
 
 
-def _try_batch(trainer: TorchTrainer, probe: Probe) -> tuple[dict[str, float], Nested]:
+def _try_batch(trainer: TorchTrainer, probe: TaskProbe) -> tuple[dict[str, float], Nested]:
     """Try one batch. Returns the names of its metrics, as keys, and its outputs."""
     part, size = probe.batches.part, len(probe.indices)
     probe.reset(probe.training)
     attributes = {path: vars(layer).copy() for path, layer in trainer.model.named_modules()}
-    with seeded(probe.seed), torch.set_grad_enabled(probe.training):
+    with temporary_seed(probe.seed), torch.set_grad_enabled(probe.training):
         batch = probe.batch()
         outputs = None
         try:
@@ -276,8 +282,9 @@ def _try_batch(trainer: TorchTrainer, probe: Probe) -> tuple[dict[str, float], N
             if probe.objective.has_step or not is_of_tensors:
                 raise
             raise UserError(
-                f"{part}(): the model or the loss does not accept a batch of {_shown(batch.x, 'x')}"
-                f" and {_shown(batch.y, 'y')}: {line}.{advice(probe.objective, batch, outputs)}"
+                f"{part}(): the model or the loss does not accept a batch of "
+                f"{_describe_leaves(batch.x, 'x')} and {_describe_leaves(batch.y, 'y')}: "
+                f"{line}.{advice(probe.objective, batch, outputs)}"
             ) from error
         if probe.training:
             if not result.loss.requires_grad:
@@ -294,12 +301,12 @@ def _try_batch(trainer: TorchTrainer, probe: Probe) -> tuple[dict[str, float], N
                     "function that makes the model."
                 )
     _check_unchanged(trainer.weights, attributes)
-    meter = Meter(probe.objective, {})
+    meter = MetricMeter(probe.objective, {})
     meter.add(size, result)
     return dict.fromkeys(meter.means, 0.0), result.outputs
 
 
-def _check_unchanged(weights: Weights, before: dict[str, dict[str, object]]) -> None:
+def _check_unchanged(weights: ModuleWeights, before: dict[str, dict[str, object]]) -> None:
     """Raises: UserError if a layer has initialised itself from a batch, and noted this in a flag.
 
     before: the attributes that each layer had before the batch.
@@ -318,11 +325,11 @@ def _check_unchanged(weights: Weights, before: dict[str, dict[str, object]]) -> 
                 )
 
 
-def _shown(values: object, name: str) -> str:
-    return ", ".join(f"{own} {shown(value)}" for own, value in named_leaves(values, name))
+def _describe_leaves(values: object, name: str) -> str:
+    return ", ".join(f"{own} {describe_value(value)}" for own, value in named_leaves(values, name))
 
 
-def _warn_of_named_frozen(plan: Plan, weights: Weights) -> None:
+def _warn_of_named_frozen(plan: Plan, weights: ModuleWeights) -> None:
     frozen = [key for key, name in weights.names.items() if weights.groups[name] == "freeze"]
     for group in ("send", "keep"):
         patterns = getattr(plan.weights, group, None) or ()

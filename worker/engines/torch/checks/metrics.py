@@ -8,10 +8,10 @@ from typing import Any
 
 import torch
 
-from fluffle.base.global_random import seeded
+from fluffle.base.global_random import temporary_seed
 from fluffle.schemas import UserError
 from fluffle.schemas.metrics.criterion import NAMED
-from fluffle.worker.checks.batch_means import Array, doubt_means, examples_to_try
+from fluffle.worker.checks.batch_means import Array, examples_to_try, warn_about_batch_means
 from fluffle.worker.engines.torch.device.selection import device
 from fluffle.worker.engines.torch.step.forward_and_loss import LossInputs
 from fluffle.worker.engines.torch.tensors import tensor_of, view_of
@@ -29,7 +29,7 @@ def try_metrics(trainer: TorchTrainer, warns: bool) -> dict[str, float]:
     metrics = trainer.metrics
     functions = {name: one for name, one in metrics.of_batch.items() if callable(one)}
     if warns and functions:
-        _doubt(trainer, functions)
+        _warn_about_metrics(trainer, functions)
     if not metrics.over_all:
         return {}
     measure = partial(trainer.measure, metrics.over_all, trainer.weights.first, "test")
@@ -38,7 +38,7 @@ def try_metrics(trainer: TorchTrainer, warns: bool) -> dict[str, float]:
     return measure(test_indices(trainer.plan, trainer.task))
 
 
-def _doubt(trainer: TorchTrainer, functions: dict[str, Any]) -> None:
+def _warn_about_metrics(trainer: TorchTrainer, functions: dict[str, Any]) -> None:
     probe = trainer.prepared("test", training=False)
     seen: list[Any] = []
 
@@ -57,6 +57,8 @@ def _doubt(trainer: TorchTrainer, functions: dict[str, Any]) -> None:
             trainer.measure({"": OverAll(keep)}, trainer.weights.first, "test", tried)
             break
     if seen and all(isinstance(one, torch.Tensor) for one in seen):
-        with seeded(trainer.plan.seed), torch.no_grad():
+        with temporary_seed(trainer.plan.seed), torch.no_grad():
             values = {name: partial(value, name) for name in functions}
-            doubt_means(values, view_of(seen[0]), view_of(seen[1]), (*NAMED, *REGRESSION))
+            warn_about_batch_means(
+                values, view_of(seen[0]), view_of(seen[1]), (*NAMED, *REGRESSION)
+            )

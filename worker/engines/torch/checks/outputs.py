@@ -11,12 +11,12 @@ from torch import nn
 
 from fluffle.schemas import UserError
 from fluffle.worker.checks.logger import log
-from fluffle.worker.checks.missing_values import example_with
+from fluffle.worker.checks.missing_values import describe_example
 from fluffle.worker.data.nested_arrays import is_structured
-from fluffle.worker.engines.torch.contract.probe import Probe
+from fluffle.worker.engines.torch.contract.probe import TaskProbe
 from fluffle.worker.engines.torch.data.batches import TorchBatch
 from fluffle.worker.engines.torch.step.forward_and_loss import Objective
-from fluffle.worker.engines.torch.step.predictions import THRESHOLDS, aligned
+from fluffle.worker.engines.torch.step.predictions import THRESHOLDS, align_outputs
 from fluffle.worker.engines.torch.tensors import view_of
 from fluffle.worker.tasks.task import examples_of
 from fluffle.worker.tasks.torch.task import loading_of
@@ -27,7 +27,7 @@ _FACTORS = (16.0, -16.0)
 _OF_LABELS = (nn.BCEWithLogitsLoss, nn.BCELoss, nn.MultiLabelSoftMarginLoss)
 
 
-def check_targets(probe: Probe, outputs: Nested, batch: TorchBatch) -> None:
+def check_targets(probe: TaskProbe, outputs: Nested, batch: TorchBatch) -> None:
     """Check the targets before the loss gets them: on a GPU, a wrong class would end the
     process."""
     objective, y = probe.objective, batch.y
@@ -76,7 +76,7 @@ def advice(objective: Objective, batch: TorchBatch, outputs: Nested) -> str:
     return ""
 
 
-def _refuse(probe: Probe, y: torch.Tensor, is_wrong: Any, rule: str) -> None:
+def _refuse(probe: TaskProbe, y: torch.Tensor, is_wrong: Any, rule: str) -> None:
     """Raises: UserError if a label of the examples, or of their trial batch ``y``, is wrong."""
     objective, part = probe.objective, probe.batches.part
     labels = examples_of(objective.task, part).y
@@ -89,11 +89,11 @@ def _refuse(probe: Probe, y: torch.Tensor, is_wrong: Any, rule: str) -> None:
     if len(wrong):
         label = f"the label {labels[tuple(wrong[0])]}"
         raise UserError(
-            f"{example_with(objective.task, part, int(wrong[0][0]), label)}, but {rule}"
+            f"{describe_example(objective.task, part, int(wrong[0][0]), label)}, but {rule}"
         )
 
 
-def doubt_outputs(probe: Probe, outputs: Nested) -> None:
+def warn_about_outputs(probe: TaskProbe, outputs: Nested) -> None:
     """Warn if a batch's outputs are not what the loss takes, or what the task has stated."""
     objective = probe.objective
     if not isinstance(outputs, torch.Tensor):
@@ -124,7 +124,7 @@ def doubt_outputs(probe: Probe, outputs: Nested) -> None:
         log.warning("the loss takes logarithms of probabilities. End the model with LogSoftmax.")
 
 
-def doubt_counted(probe: Probe) -> None:
+def warn_about_targets(probe: TaskProbe) -> None:
     """Warn if the metrics count targets whose outputs get no gradient from the user's loss."""
     objective = probe.objective
     is_default = objective.task.metrics is None and objective.resolved.outputs_kind
@@ -136,7 +136,7 @@ def doubt_counted(probe: Probe) -> None:
         for indices in probe.samples():
             result = probe.steady_result(indices, training=True)
             (gradient,) = torch.autograd.grad(result.loss, result.forward.outputs)
-            gradient, y = aligned(objective.resolved.outputs_kind, gradient, result.batch.y)
+            gradient, y = align_outputs(objective.resolved.outputs_kind, gradient, result.batch.y)
             counts = gradient != 0 if gradient.shape == y.shape else gradient.any(1)
             unused |= {*y[~counts].tolist()} - {objective.resolved.ignored}
             # A hinge loss leaves out single examples, so outside sequences only whole labels count.

@@ -7,16 +7,16 @@ from functools import partial
 import torch
 from torch.nn import Parameter
 
-from fluffle.base.global_random import seeded
-from fluffle.schemas.metadata.provenance import Trial
-from fluffle.worker.engines.task_fingerprint import measured, trial_values
-from fluffle.worker.engines.torch.contract.probe import Probe
+from fluffle.base.global_random import temporary_seed
+from fluffle.schemas.metadata.provenance import TaskFingerprint
+from fluffle.worker.engines.task_fingerprint import measure_trial, trial_values
+from fluffle.worker.engines.torch.contract.probe import TaskProbe
 from fluffle.worker.engines.torch.device.selection import on_one_core
 from fluffle.worker.engines.torch.trainer import TorchTrainer
 
 
 @on_one_core()
-def trial_of(trainer: TorchTrainer) -> Trial | None:
+def trial_of(trainer: TorchTrainer) -> TaskFingerprint | None:
     """Returns None if the task does not do the same twice."""
     probe = trainer.prepared("dataset", training=True)
     probe.reset(True)
@@ -29,7 +29,7 @@ def trial_of(trainer: TorchTrainer) -> Trial | None:
     is_coarse = bool(trainer.task.mixed_precision) or any(one.element_size() < 4 for one in floats)
     framework = f"torch {torch.__version__} on {floats[0].device.type}"
     try:
-        return measured(
+        return measure_trial(
             partial(_loss, probe, varying),
             made_with=f"{framework}, {len(probe.indices)} examples",
             weights=sum(one.numel() for one in floats),
@@ -40,8 +40,8 @@ def trial_of(trainer: TorchTrainer) -> Trial | None:
         trainer.weights.load(trainer.weights.first)
 
 
-def _loss(probe: Probe, weights: list[torch.Tensor]) -> float:
+def _loss(probe: TaskProbe, weights: list[torch.Tensor]) -> float:
     for weight in weights:
         weight.copy_(torch.as_tensor(trial_values(tuple(weight.shape))))
-    with seeded(probe.seed), torch.enable_grad():
+    with temporary_seed(probe.seed), torch.enable_grad():
         return float(probe.objective.result(probe.batch(), len(probe.indices)).loss.detach())

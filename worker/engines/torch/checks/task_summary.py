@@ -10,7 +10,7 @@ import numpy as np
 from torch import nn
 
 from fluffle.base.errors import printable
-from fluffle.base.global_random import seeded
+from fluffle.base.global_random import temporary_seed
 from fluffle.schemas import UserError
 from fluffle.worker.checks.logger import log
 from fluffle.worker.data.partitions import BY_LABEL
@@ -18,8 +18,8 @@ from fluffle.worker.tasks.torch.labels import label_place, named_place
 from fluffle.worker.tasks.torch.task import (
     TorchTask,
     has_step,
+    loaded_part,
     loading_of,
-    part_read,
     uses_training_step,
 )
 
@@ -44,7 +44,7 @@ def check_label(task: TorchTask) -> None:
             "no label in the items. Name its key or attribute, as in label='y'."
         )
     elif _is_last_of_several(item) and has_step(task) and _sorts_by_label(task):
-        labels = part_read(task, "dataset").examples.y
+        labels = loaded_part(task, "dataset").examples.y
         if labels.ndim == 1 and labels.dtype.kind == "i" and len(np.unique(labels)) == len(labels):
             raise UserError(
                 f"partition.kind = '{task.partition.kind}' sorts examples by label, but the last "
@@ -84,8 +84,8 @@ def log_training_step(task: TorchTask, model: nn.Module) -> None:
 
 def _first_item(task: TorchTask) -> Any:
     """Returns None if the examples are arrays."""
-    items = part_read(task, "dataset").items
-    with seeded(task.seed):
+    items = loaded_part(task, "dataset").items
+    with temporary_seed(task.seed):
         return None if items is None else items[0]
 
 

@@ -22,26 +22,26 @@ import torch
 from torch.nn import functional as F
 from torch.overrides import TorchFunctionMode
 
-from fluffle.base.global_random import seeded
+from fluffle.base.global_random import temporary_seed
 from fluffle.plugins.registry import error_line
-from fluffle.worker.engines.torch.contract.probe import EXACT, ROUNDING, Probe
-from fluffle.worker.engines.torch.data.batches import Batches, TorchBatch, given_targets
+from fluffle.worker.engines.torch.contract.probe import EXACT, ROUNDING, TaskProbe
+from fluffle.worker.engines.torch.data.batches import TorchBatch, TorchBatches, given_targets
 from fluffle.worker.engines.torch.step.forward_and_loss import (
     Loss,
     LossInputs,
     Objective,
-    Resolved,
+    TaskContract,
     divisor_of,
 )
-from fluffle.worker.engines.torch.step.predictions import IGNORED, THRESHOLDS, aligned
-from fluffle.worker.engines.torch.tensors import shown
+from fluffle.worker.engines.torch.step.predictions import IGNORED, THRESHOLDS, align_outputs
+from fluffle.worker.engines.torch.tensors import describe_value
 from fluffle.worker.tasks.torch.data import with_tensors
 from fluffle.worker.tasks.torch.labels import LABEL_KEYS
 from fluffle.worker.tasks.torch.task import (
     Outputs,
     has_collate,
+    loaded_part,
     loading_of,
-    part_read,
 )
 from fluffle.worker.torch_internals import uncompiled
 from fluffle.worker.type_aliases import Nested
@@ -49,8 +49,10 @@ from fluffle.worker.type_aliases import Nested
 # Batches
 
 
-class _Batches(Batches):
-    def __init__(self, dropped: list[str], formats: bool, converts: bool, plain: Batches) -> None:
+class _Batches(TorchBatches):
+    def __init__(
+        self, dropped: list[str], formats: bool, converts: bool, plain: TorchBatches
+    ) -> None:
         vars(self).update(vars(plain))
         self._converts = converts
         if formats:
@@ -66,29 +68,32 @@ class _Batches(Batches):
         return self._moved(self._input, x), self._moved(self._target, y)
 
 
-def _converter(form: Any) -> Callable[[Batches], Batches]:
+def _converter(form: Any) -> Callable[[TorchBatches], TorchBatches]:
     return partial(_Batches, *form)
 
 
-def batches_to_try(plain: Batches, objective: Objective) -> list[Batches]:
+def batches_to_try(plain: TorchBatches, objective: Objective) -> list[TorchBatches]:
     """Returns the batches of earlier releases, for a lazy model that refuses the plain ones."""
     return [_converter(form)(plain) for form in _forms(plain, objective)]
 
 
-def _forms(batches: Batches, objective: Objective) -> list[Any]:
+def _forms(batches: TorchBatches, objective: Objective) -> list[Any]:
     if batches.source.loader:  # earlier releases refused it
         return []
     unused = _unused_columns(batches, objective)
     differs = batches.source.is_of_tensors or with_tensors(batches.items) is not batches.items
     if differs and has_collate(objective.task):
         with suppress(Exception):  # a site may lack a part; 0.3.0 refused a collate without items
-            differs = any(part_read(objective.task, one).items for one in ("dataset", "test"))
+            differs = any(loaded_part(objective.task, one).items for one in ("dataset", "test"))
     choices = (unused, has_collate(objective.task) and differs, objective.has_step)
     return [*product(*((False, one) if one else (False,) for one in choices))][1:]
 
 
-def _unused_columns(batches: Batches, objective: Objective) -> list[str]:
-    with seeded(0), suppress(TypeError, ValueError):  # arrays have no items, TorchScript no names
+def _unused_columns(batches: TorchBatches, objective: Objective) -> list[str]:
+    with (
+        temporary_seed(0),
+        suppress(TypeError, ValueError),
+    ):  # arrays have no items, TorchScript no names
         item = batches.items[0]
         inner = getattr(objective.model, "get_base_model", lambda: objective.model)()
         taken = {*inspect.signature(inner.forward).parameters}
@@ -98,13 +103,13 @@ def _unused_columns(batches: Batches, objective: Objective) -> list[str]:
     return []
 
 
-def with_batches(probe: Probe, lines: dict[str, str]) -> Resolved:
+def with_batches(probe: TaskProbe, lines: dict[str, str]) -> TaskContract:
     """Adds the conversion of batches with which the task works, if there is one."""
     form = _batch_form(probe, lines)
     return replace(probe.objective.resolved, convert=_converter(form) if form else None)
 
 
-def _batch_form(probe: Probe, lines: dict[str, str]) -> Any:
+def _batch_form(probe: TaskProbe, lines: dict[str, str]) -> Any:
     """Returns the arguments of ``_Batches`` if only these work, and otherwise None."""
 
     def loss(*form: Any) -> float:
@@ -116,7 +121,7 @@ def _batch_form(probe: Probe, lines: dict[str, str]) -> Any:
     plain = math.nan
     try:
         plain = loss([], False, False)
-        with seeded(0):
+        with temporary_seed(0):
             if getattr(given_targets(probe.batch()), "dtype", None) != torch.uint8:
                 return None
         problem, forms = "overflows with targets in bytes", [([], False, True)]
@@ -148,8 +153,8 @@ def _batch_form(probe: Probe, lines: dict[str, str]) -> Any:
 def fitted_line(name: str, problem: str, plain: LossInputs, fitted: LossInputs) -> str:
     """Returns the warning for a function that gets the fitted arguments."""
     return (
-        f"{name} {problem}. Instead of {' and '.join(map(shown, plain))}, it gets "
-        f"{' and '.join(map(shown, fitted))}, as in release 0.3.0. Convert them in "
+        f"{name} {problem}. Instead of {' and '.join(map(describe_value, plain))}, it gets "
+        f"{' and '.join(map(describe_value, fitted))}, as in release 0.3.0. Convert them in "
         "the function, as in y.view_as(outputs).float()."
     )
 
@@ -157,10 +162,10 @@ def fitted_line(name: str, problem: str, plain: LossInputs, fitted: LossInputs) 
 # batch_weight
 
 
-def with_weight(probe: Probe, lines: dict[str, str]) -> Resolved:
+def with_weight(probe: TaskProbe, lines: dict[str, str]) -> TaskContract:
     """Adds how much a batch counts, for an own loss without ``batch_weight``."""
     plain = probe.objective.resolved
-    watched = replace(plain, watch=_watched)
+    watched = replace(plain, watch=_track_divisor)
     watching = probe.under(watched)
 
     def divisor() -> float:
@@ -204,7 +209,7 @@ def with_weight(probe: Probe, lines: dict[str, str]) -> Resolved:
     return found
 
 
-def _watched(compute: Callable[[], torch.Tensor]) -> Loss:
+def _track_divisor(compute: Callable[[], torch.Tensor]) -> Loss:
     with _Divisors() as divisors:
         loss = compute()
     return Loss(loss, divisors.of(loss))
@@ -297,13 +302,13 @@ def _tensors_in(values: Any) -> Iterator[torch.Tensor]:
             yield from _tensors_in(value)
 
 
-def with_outputs(probe: Probe, lines: dict[str, str]) -> Resolved:
+def with_outputs(probe: TaskProbe, lines: dict[str, str]) -> TaskContract:
     """Adds the kind of the outputs and the ignored label, for a task without ``outputs``."""
     objective = probe.objective
     found = objective.resolved
     named = objective.metrics.names
     probe.reset(probe.training)
-    with seeded(probe.seed):
+    with temporary_seed(probe.seed):
         batch = probe.batch()
         with uncompiled(), _LabelUses(batch) as uses:
             outputs = objective.result(batch, len(probe.indices)).outputs
@@ -332,7 +337,7 @@ def with_outputs(probe: Probe, lines: dict[str, str]) -> Resolved:
     return replace(found, outputs_kind=kind)
 
 
-def _kind_by_loss(probe: Probe, named: set[str]) -> Outputs | None:
+def _kind_by_loss(probe: TaskProbe, named: set[str]) -> Outputs | None:
     """Returns the kind of outputs whose cross-entropy is the task's loss."""
     ignored = probe.objective.resolved.ignored
     entropies = {"logit": F.binary_cross_entropy_with_logits, "probability": F.binary_cross_entropy}
@@ -342,7 +347,7 @@ def _kind_by_loss(probe: Probe, named: set[str]) -> Outputs | None:
         errors = {}
         for kind, reduction in product(get_args(Outputs), ("mean", "sum")):
             with suppress(Exception):  # the shapes or the values do not fit this kind
-                scores, truth = aligned(kind, outputs, y)
+                scores, truth = align_outputs(kind, outputs, y)
                 if kind in THRESHOLDS:
                     entropy = entropies[kind](scores, truth.float(), reduction=reduction)
                 else:

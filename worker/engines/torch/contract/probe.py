@@ -11,13 +11,13 @@ import numpy as np
 import torch
 from torch import nn
 
-from fluffle.base.global_random import seeded
-from fluffle.worker.engines.torch.data.batches import Batches, TorchBatch
+from fluffle.base.global_random import temporary_seed
+from fluffle.worker.engines.torch.data.batches import TorchBatch, TorchBatches
 from fluffle.worker.engines.torch.step.forward_and_loss import (
     BATCH_NORMS,
     Objective,
-    Resolved,
-    Result,
+    StepResult,
+    TaskContract,
 )
 from fluffle.worker.tasks.per_client_metrics import Indices
 from fluffle.worker.torch_internals import uncompiled
@@ -33,11 +33,11 @@ _NOISE = 0.1
 
 
 @dataclass(frozen=True)
-class Probe:
+class TaskProbe:
     """A task's code and examples, either for trainings or for evaluations."""
 
     objective: Objective
-    batches: Batches
+    batches: TorchBatches
     training: bool
     #: How many examples the model gets at once in the run.
     size: int
@@ -59,7 +59,7 @@ class Probe:
             self.size == 1 and loader is not None and (loader.batch_size == 1 or not self.training)
         )
 
-    def under(self, resolved: Resolved) -> Probe:
+    def under(self, resolved: TaskContract) -> TaskProbe:
         """Returns a probe that reads the task in this way."""
         old = self.objective
         batches = self.batches
@@ -70,7 +70,7 @@ class Probe:
 
     def weight_example(self) -> str:
         """Returns code for a message: a ``batch_weight`` that counts this task's targets."""
-        with seeded(self.seed):
+        with temporary_seed(self.seed):
             collated = self.batch().collated
         if collated is None or collated.label is None:
             return "batch_weight=lambda batch: …"
@@ -88,12 +88,12 @@ class Probe:
         batch = self.batches.take(self.indices)
         return batch._replace(x=self.objective.task.augment(batch.x)) if self.training else batch
 
-    def result(self, factor: float = 1.0) -> Result:
+    def result(self, factor: float = 1.0) -> StepResult:
         """Returns the trial batch's result. factor: multiplies the first trainable weights."""
         self.reset(self.training)
         for parameter in self._trainable():
             parameter.detach().mul_(factor)
-        with seeded(self.seed), torch.set_grad_enabled(self.training):
+        with temporary_seed(self.seed), torch.set_grad_enabled(self.training):
             return self.objective.result(self.batch(), len(self.indices))
 
     def tried_loss(self) -> float:
@@ -154,7 +154,7 @@ class Probe:
         self.objective.model.zero_grad()
         return torch.cat([one.to_dense().cpu().flatten() for one in gradients]).float() / weights
 
-    def steady_result(self, indices: Indices, training: bool, draw: int = 0) -> Result:
+    def steady_result(self, indices: Indices, training: bool, draw: int = 0) -> StepResult:
         """Returns the result of a batch, without augmentation and statistics of the batch."""
         self.reset(training)
         for layer in self.objective.model.modules():
@@ -165,11 +165,11 @@ class Probe:
             elif isinstance(layer, BATCH_NORMS) and layer.eval().running_var is None:
                 layer.running_var = torch.ones(layer.num_features, device=self.objective.device)
                 layer.running_mean = torch.zeros_like(layer.running_var)
-        with seeded(0):  # with a last layer of zeros, all examples would have the same loss
+        with temporary_seed(0):  # with a last layer of zeros, all examples would have the same loss
             for parameter in self._trainable():
                 if parameter.ndim > 1 and not parameter.any():
                     parameter.detach().normal_(std=_NOISE)
-        with seeded(draw), uncompiled():
+        with temporary_seed(draw), uncompiled():
             batch = self.batches.take(indices, seeds_items=True)
             return self.objective.result(batch, len(indices))
 

@@ -13,11 +13,11 @@ import torch
 from torch import nn
 from torch.utils.data import TensorDataset
 
-from fluffle.base.global_random import seeded
+from fluffle.base.global_random import temporary_seed
 from fluffle.base.sizes import MIB
 from fluffle.schemas import UserError
-from fluffle.worker.data.nested_arrays import count_of, leaves, mapped
-from fluffle.worker.engines.torch.device.transfers import sent
+from fluffle.worker.data.nested_arrays import count_examples, leaves, map_structure
+from fluffle.worker.engines.torch.device.transfers import copy_to_device
 from fluffle.worker.engines.torch.monai_support import reseed
 from fluffle.worker.engines.torch.tensors import tensor_of
 from fluffle.worker.tasks.per_client_metrics import Indices
@@ -28,8 +28,8 @@ from fluffle.worker.tasks.torch.task import (
     TorchTask,
     collate_of,
     has_step,
+    loaded_part,
     loading_of,
-    part_read,
     uses_training_step,
 )
 from fluffle.worker.training.model_trainer import batches_of
@@ -69,17 +69,17 @@ def given_targets(batch: TorchBatch) -> Nested:
     return part_at(collated.given, collated.label)
 
 
-def as_given(batch: TorchBatch, x: Nested) -> Any:
+def as_loader_batch(batch: TorchBatch, x: Nested) -> Any:
     """Returns the batch as a ``DataLoader`` gives it, with these inputs."""
     collated = batch.collated
     if collated is None:
         return [x, batch.y]
     if x is collated.x and batch.y is collated.y:
         return collated.given
-    return _joined(collated.given, collated.label, x, given_targets(batch))
+    return _rebuild_batch(collated.given, collated.label, x, given_targets(batch))
 
 
-class Batches:
+class TorchBatches:
     """The examples of ``dataset()``, ``test()`` or ``validation()``."""
 
     def __init__(
@@ -98,9 +98,9 @@ class Batches:
         #: Floating-point inputs get the dtype of the model's weights, as NumPy prefers float64.
         self._dtype = next((p.dtype for p in model.parameters() if p.is_floating_point()), None)
         x, y = examples_of(task, part)
-        self._x = mapped(np.asarray, x)
-        self._y = mapped(np.asarray, y)
-        self.source = part_read(task, part)
+        self._x = map_structure(np.asarray, x)
+        self._y = map_structure(np.asarray, y)
+        self.source = loaded_part(task, part)
         own = collate_of(task, part, training)
         self.collate = own or partial(TorchTask.collate, task)
         self.items = self.source.items if own else with_tensors(self.source.items)
@@ -115,7 +115,7 @@ class Batches:
             )
 
     def __len__(self) -> int:
-        return count_of(self._y)
+        return count_examples(self._y)
 
     def of(self, indices: Indices, size: int) -> Iterator[tuple[int, TorchBatch]]:
         """Yields these examples in batches of this size, each after its number of examples."""
@@ -126,7 +126,12 @@ class Batches:
         batches_at_once = max(1, _AT_ONCE_BYTES // (size * self._example_bytes))
         for chosen in batches_of(indices, size=batches_at_once * size):
             x, y = self._moved_parts(*self._rows(chosen))
-            parts = zip(batches_of(chosen, size=size), _cut(x, size), _cut(y, size), strict=True)
+            parts = zip(
+                batches_of(chosen, size=size),
+                _split_batches(x, size),
+                _split_batches(y, size),
+                strict=True,
+            )
             for own, inputs, targets in parts:
                 yield len(own), self._batch([inputs, targets], 1, inputs)
 
@@ -151,7 +156,7 @@ class Batches:
         label = label_place(made, self._label)
         first = _inputs_of(made, label)
         x, y = self._moved_parts(first, None if label is None else part_at(made, label))
-        given = _joined(made, label, x, y)
+        given = _rebuild_batch(made, label, x, y)
         if self._has_step and isinstance(given, list | tuple):  # it may have further parts
             given = self._moved(self._unchanged, given)
         return self._batch(given, label, x)
@@ -167,7 +172,7 @@ class Batches:
     def _read_seeded(self, places: list[int]) -> Any:
         items = []
         for place in places:
-            with seeded(place):
+            with temporary_seed(place):
                 read = self._read([place])
                 if not (isinstance(read, list) and len(read) == 1):  # it is a whole batch
                     return self._read(places)
@@ -175,8 +180,8 @@ class Batches:
         return items
 
     def _rows(self, indices: Indices) -> tuple[Nested, Nested]:
-        x = mapped(lambda array: tensor_of(array[indices]), self._x)
-        return x, mapped(lambda array: tensor_of(array[indices]), self._y)
+        x = map_structure(lambda array: tensor_of(array[indices]), self._x)
+        return x, map_structure(lambda array: tensor_of(array[indices]), self._y)
 
     def _moved_parts(self, x: Nested, y: Nested) -> tuple[Nested, Nested]:
         """Without a ``step``, Fluffle calls the model, and so chooses the dtype of its inputs."""
@@ -208,10 +213,12 @@ class Batches:
 
     def _unchanged(self, tensor: torch.Tensor) -> torch.Tensor:
         lacks_dtype = self._device.type == "mps" and tensor.dtype == torch.float64
-        return sent(tensor, self._device, torch.float32 if lacks_dtype else None)
+        return copy_to_device(tensor, self._device, torch.float32 if lacks_dtype else None)
 
     def _input(self, tensor: torch.Tensor) -> torch.Tensor:
-        return sent(tensor, self._device, self._dtype if tensor.is_floating_point() else None)
+        return copy_to_device(
+            tensor, self._device, self._dtype if tensor.is_floating_point() else None
+        )
 
     def _target(self, tensor: torch.Tensor) -> torch.Tensor:
         """PyTorch's losses take classes only as int64, and numbers as float32 or float64."""
@@ -221,7 +228,7 @@ class Batches:
             dtype = torch.bool  # it may be a mask, which as integers would select other rows
         else:
             dtype = torch.int64
-        return sent(tensor, self._device, dtype)
+        return copy_to_device(tensor, self._device, dtype)
 
 
 def _inputs_of(batch: Any, label: Place | None) -> Nested:
@@ -236,7 +243,7 @@ def _inputs_of(batch: Any, label: Place | None) -> Nested:
     return parts[0] if len(parts) == 1 else tuple(parts)
 
 
-def _joined(batch: Any, label: Place | None, x: Nested, y: Nested) -> Any:
+def _rebuild_batch(batch: Any, label: Place | None, x: Nested, y: Nested) -> Any:
     """Returns a batch of the same type and order, with these inputs and targets."""
     if isinstance(batch, Mapping):
         if label is None and not isinstance(x, Mapping):
@@ -273,12 +280,12 @@ def _mapping_like(mapping: Mapping[Any, Any], entries: dict[Any, Any]) -> Mappin
     return like
 
 
-def _cut(value: Nested, size: int) -> Any:
+def _split_batches(value: Nested, size: int) -> Any:
     """Returns tensors in batches of this size. A model may change a batch in place."""
     if isinstance(value, torch.Tensor):
         return value.unsafe_split(size)  # with ``split``, autograd would tie the batches together
     parts = value.values() if isinstance(value, Mapping) else value
-    batches = zip(*(_cut(part, size) for part in parts), strict=True)
+    batches = zip(*(_split_batches(part, size) for part in parts), strict=True)
     if isinstance(value, Mapping):
         return (dict(zip(value, batch, strict=True)) for batch in batches)
     return map(type(value), batches)

@@ -7,12 +7,12 @@ from typing import Any
 import numpy as np
 from torch.utils.data import DistributedSampler, WeightedRandomSampler
 
-from fluffle.base.global_random import seeded
+from fluffle.base.global_random import temporary_seed
 from fluffle.schemas import UserError
-from fluffle.worker.data.nested_arrays import count_of
+from fluffle.worker.data.nested_arrays import count_examples
 from fluffle.worker.tasks.per_client_metrics import Indices
 from fluffle.worker.tasks.torch.loaders import check_agrees
-from fluffle.worker.tasks.torch.task import TorchTask, loading_of, part_read
+from fluffle.worker.tasks.torch.task import TorchTask, loaded_part, loading_of
 
 #: How often a sampler is started again for an epoch in which it rarely draws the client's examples.
 _PASSES = 50
@@ -24,7 +24,7 @@ class EpochSampler:
     def __init__(self, task: TorchTask, batch_size: int) -> None:
         """Raises: UserError if the sampler is none."""
         loading = loading_of(task)
-        part = part_read(task, "dataset")
+        part = loaded_part(task, "dataset")
         if part.loader:
             check_agrees("dataset", "training.batch_size", batch_size, part.loader.batch_size)
             check_agrees("dataset", "sampler", loading.sampler, part.loader.sampler)
@@ -35,9 +35,9 @@ class EpochSampler:
         self._sampler: Any = stated.sampler
         if self._sampler is None:
             return
-        self._total = count_of(part.examples.y)
+        self._total = count_examples(part.examples.y)
         if callable(self._sampler):
-            with seeded(task.seed):
+            with temporary_seed(task.seed):
                 self._sampler = self._sampler(part.given)
         if not (hasattr(self._sampler, "__iter__") and hasattr(self._sampler, "__len__")):
             raise UserError(

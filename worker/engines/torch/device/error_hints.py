@@ -41,7 +41,7 @@ _REMEDIES = {
 
 
 @contextmanager
-def naming_remedies() -> Iterator[None]:
+def explain_gpu_errors() -> Iterator[None]:
     """Inside this context, an error that the GPU has caused becomes a UserError with a remedy."""
     try:
         yield

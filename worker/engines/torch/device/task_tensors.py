@@ -19,11 +19,11 @@ def move_members(task: TorchTask, device: torch.device) -> None:
     """
     for name in ("loss", "augment", "preprocess"):
         member = getattr(task, name)
-        if (there := moved(member, device)) is not member:
+        if (there := copy_on_device(member, device)) is not member:
             setattr(task, name, there)
 
 
-def moved(value: Any, device: torch.device) -> Any:
+def copy_on_device(value: Any, device: torch.device) -> Any:
     """Returns a copy of a tensor, a module or a ``partial`` whose tensors are on the device.
     Returns the value itself if it has nothing to move.
     """
@@ -36,8 +36,8 @@ def moved(value: Any, device: torch.device) -> Any:
         return copy.deepcopy(value).to(device)
     if not isinstance(value, partial):
         return value
-    function, *arguments = (moved(one, device) for one in (value.func, *value.args))
-    keywords = {key: moved(one, device) for key, one in value.keywords.items()}
+    function, *arguments = (copy_on_device(one, device) for one in (value.func, *value.args))
+    keywords = {key: copy_on_device(one, device) for key, one in value.keywords.items()}
     before = (value.func, *value.args, *value.keywords.values())
     after = (function, *arguments, *keywords.values())
     if all(old is new for old, new in zip(before, after, strict=True)):

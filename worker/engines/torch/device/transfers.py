@@ -18,7 +18,9 @@ from fluffle.worker.engines.torch.tensors import tensor_of, view_of
 _TOGETHER_BYTES = 16 * MIB
 
 
-def sent(tensor: torch.Tensor, device: torch.device, dtype: torch.dtype | None) -> torch.Tensor:
+def copy_to_device(
+    tensor: torch.Tensor, device: torch.device, dtype: torch.dtype | None
+) -> torch.Tensor:
     """Like ``tensor.to``, but the host does not wait for a CUDA GPU, and so can make the next
     batch during a step. On MPS, PyTorch does not promise that this is safe.
     """
@@ -31,7 +33,7 @@ def sent(tensor: torch.Tensor, device: torch.device, dtype: torch.dtype | None) 
     return pinned.to(device, non_blocking=True)
 
 
-def on_host(tensors: Sequence[Any]) -> Iterator[tuple[int, Any]]:
+def iter_on_host(tensors: Sequence[Any]) -> Iterator[tuple[int, Any]]:
     """Yields each tensor's position, and its values on the CPU, which may share their memory.
     Plain numbers stay as they are.
     """
@@ -46,7 +48,7 @@ def on_host(tensors: Sequence[Any]) -> Iterator[tuple[int, Any]]:
 
 def arrays_of(tensors: Sequence[torch.Tensor]) -> list[NDArray[Any]]:
     """Returns a copy of each tensor's values."""
-    arrays = {i: view_of(tensor).copy() for i, tensor in on_host(tensors)}
+    arrays = {i: view_of(tensor).copy() for i, tensor in iter_on_host(tensors)}
     return [arrays[i] for i in range(len(tensors))]
 
 

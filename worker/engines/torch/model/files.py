@@ -11,17 +11,17 @@ from typing import Any
 import numpy as np
 import torch
 
-from fluffle.base.errors import describe, needs
+from fluffle.base.errors import describe, requires_extra
 from fluffle.base.logs import warn
 from fluffle.schemas import Plan, Tensors, UserError
 from fluffle.worker.engines.model_files import ADAPTER, BEST, TRAINED
 from fluffle.worker.engines.torch.model import peft_adapters
-from fluffle.worker.engines.torch.model.weights import Weights, new_weights
+from fluffle.worker.engines.torch.model.weights import ModuleWeights, new_weights
 from fluffle.worker.tasks.named_arrays import (
     as_tensor,
     copied_arrays,
     own_array,
-    why_unfit,
+    why_incompatible,
 )
 from fluffle.worker.tasks.registry import load_task, users_code
 from fluffle.worker.training.algorithms.registry import own_model
@@ -44,7 +44,7 @@ _OF_ADAPTER = (
 )
 
 
-def loaded(plan: Plan, sent: Tensors, state: Tensors | None) -> Weights:
+def load_weights(plan: Plan, sent: Tensors, state: Tensors | None) -> ModuleWeights:
     """Returns the weights of the model that ``TorchEngine.model`` returns."""
     task = load_task(plan)
     with users_code(task):
@@ -56,18 +56,18 @@ def loaded(plan: Plan, sent: Tensors, state: Tensors | None) -> Weights:
     return weights
 
 
-def save_trained(weights: Weights, state: Tensors | None, folder: Path, prefix: str) -> Path:
+def save_trained(weights: ModuleWeights, state: Tensors | None, folder: Path, prefix: str) -> Path:
     """As ``Engine.save_trained``."""
     if peft_adapters.is_adapted(weights.model):
         path = folder / f"{prefix}{ADAPTER}"
         save_adapter(weights, state, path)
     else:
         path = folder / f"{prefix}{TRAINED}.safetensors"
-        save(_trained(weights), path)
+        save(_trained_state(weights), path)
     return path
 
 
-def _trained(weights: Weights) -> dict[str, torch.Tensor]:
+def _trained_state(weights: ModuleWeights) -> dict[str, torch.Tensor]:
     """Returns the part of the ``state_dict`` that is not frozen, without unchanged buffers."""
     now = weights.read()
     names = {
@@ -80,7 +80,7 @@ def _trained(weights: Weights) -> dict[str, torch.Tensor]:
     return {key: one for key, one in state.items() if weights.names.get(key) in names}
 
 
-def save_adapter(weights: Weights, state: Tensors | None, folder: Path) -> None:
+def save_adapter(weights: ModuleWeights, state: Tensors | None, folder: Path) -> None:
     """As ``Engine.save_adapter``."""
     model = weights.model
     if not peft_adapters.is_adapted(model):
@@ -96,7 +96,7 @@ def save_adapter(weights: Weights, state: Tensors | None, folder: Path) -> None:
             f"The clients keep {kept[0]}, so it is untrained in {folder}. For a client's own "
             "adapter, export with --client (in Python: client=)."
         )
-    others = {key: one for key, one in _trained(weights).items() if key not in saved}
+    others = {key: one for key, one in _trained_state(weights).items() if key not in saved}
     file = folder / _OTHERS
     file.unlink(missing_ok=True)
     if others:
@@ -134,7 +134,7 @@ def save(state: Mapping[str, torch.Tensor], path: Path) -> None:
     temporary.replace(path)
 
 
-def initial(plan: Plan, source: Path | Mapping[str, Any]) -> InitialWeights:
+def initial_from_file(plan: Plan, source: Path | Mapping[str, Any]) -> InitialWeights:
     """Returns version 0 with the weights of a ``state_dict`` or an adapter that fit the task's
     model. The others, such as a last layer for other classes, come from the task.
     """
@@ -150,7 +150,9 @@ def initial(plan: Plan, source: Path | Mapping[str, Any]) -> InitialWeights:
         state, said = peft_adapters.as_state_dict(model, given, file)
         if file is not None and is_folder and file.with_name(_OTHERS).exists():
             state |= _read(file.with_name(_OTHERS))
-        found = _fitting(plan, weights, copied_arrays(state, "the adapter"), False, _OF_ADAPTER)
+        found = _match_weights(
+            plan, weights, copied_arrays(state, "the adapter"), False, _OF_ADAPTER
+        )
         return InitialWeights(found.tensors, [*said, *found.said])
     if is_folder:
         raise UserError(
@@ -158,11 +160,11 @@ def initial(plan: Plan, source: Path | Mapping[str, Any]) -> InitialWeights:
             "same LoRA, or merge the adapter into the model."
         )
     is_whole = file is None or not file.stem.endswith(TRAINED)
-    return _fitting(plan, weights, theirs, is_whole, _OF_STATE_DICT)
+    return _match_weights(plan, weights, theirs, is_whole, _OF_STATE_DICT)
 
 
-def _fitting(
-    plan: Plan, weights: Weights, theirs: Tensors, is_whole: bool, remedy: str
+def _match_weights(
+    plan: Plan, weights: ModuleWeights, theirs: Tensors, is_whole: bool, remedy: str
 ) -> InitialWeights:
     """is_whole: whether ``theirs`` should have the frozen weights and the buffers, too."""
     whole = dict(weights.first)
@@ -172,7 +174,7 @@ def _fitting(
         if not (is_whole or key in theirs or name.startswith("trainable/")):
             continue
         ours = own_array(name, whole[name])
-        if why := why_unfit(theirs.get(key), ours, "the state_dict"):
+        if why := why_incompatible(theirs.get(key), ours, "the state_dict"):
             reasons.setdefault(name, f"{key}: the task's weight is used, because {why}")
             continue
         taken.add(name)
@@ -213,6 +215,6 @@ def _read(path: Path) -> Any:
 
 
 def _safetensors() -> Any:
-    with needs("torch", "safetensors is not installed"):
+    with requires_extra("torch", "safetensors is not installed"):
         import safetensors.torch
     return safetensors

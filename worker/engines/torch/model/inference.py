@@ -9,8 +9,8 @@ import torch
 from numpy.typing import NDArray
 from torch import nn
 
-from fluffle.worker.data.nested_arrays import mapped
-from fluffle.worker.engines.torch.step.forward_and_loss import called
+from fluffle.worker.data.nested_arrays import map_structure
+from fluffle.worker.engines.torch.step.forward_and_loss import call_model
 from fluffle.worker.tasks.task import Task
 
 _BATCH_SIZE = 1024
@@ -22,9 +22,9 @@ def outputs_of(model: nn.Module, task: Task, x: NDArray[np.float32]) -> Any:
     batches = []
     with torch.no_grad():
         for inputs in torch.from_numpy(x).to(dtype).split(_BATCH_SIZE):
-            outputs = called(model, task.preprocess(inputs))
+            outputs = call_model(model, task.preprocess(inputs))
             batches.append(getattr(outputs, "logits", outputs))
-    return mapped(_joined, *batches)
+    return map_structure(_joined, *batches)
 
 
 def _joined(*parts: torch.Tensor) -> NDArray[Any]:

@@ -21,12 +21,12 @@ import numpy as np
 import torch
 from torch import nn
 
-from fluffle.base.global_random import seeded
+from fluffle.base.global_random import temporary_seed
 from fluffle.schemas import Plan, Tensors, UserError
 from fluffle.schemas.tables.training import WeightsTable
-from fluffle.schemas.tensors import DTYPES, is_bounded, misfit, spec
+from fluffle.schemas.tensors import DTYPES, is_bounded, spec, spec_mismatch
 from fluffle.worker.engines.torch.contract.resolution import batches_to_try
-from fluffle.worker.engines.torch.data.batches import Batches
+from fluffle.worker.engines.torch.data.batches import TorchBatches
 from fluffle.worker.engines.torch.device import selection
 from fluffle.worker.engines.torch.device.error_hints import remedy_for
 from fluffle.worker.engines.torch.device.memory import free_unused, note_model
@@ -39,7 +39,7 @@ from fluffle.worker.tasks.named_arrays import as_tensor, own_array, tensor_name
 from fluffle.worker.tasks.task import Task
 from fluffle.worker.tasks.torch.task import TorchTask, has_module
 from fluffle.worker.torch_internals import buffers_of
-from fluffle.worker.training.weight_selection import Group, Travel, grouped
+from fluffle.worker.training.weight_selection import Group, WeightSelection, assign_groups
 
 _CPU = torch.device("cpu")
 #: By their number of bytes.
@@ -49,7 +49,7 @@ _INTEGERS = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 def new_model(task: TorchTask, seed: int) -> nn.Module:
     """Returns a new model on the CPU, with the initial weights of this seed."""
     free_unused()
-    with selection.on_one_core(), seeded(seed):
+    with selection.on_one_core(), temporary_seed(seed):
         model = task.model()
         if not isinstance(model, nn.Module):
             kind = "nothing" if model is None else f"a {type(model).__name__}"
@@ -77,13 +77,13 @@ def _copy_buffers(model: nn.Module) -> None:
             place.put(place.tensor.clone())
 
 
-def new_weights(plan: Plan, task: Task, device: torch.device = _CPU) -> Weights:
+def new_weights(plan: Plan, task: Task, device: torch.device = _CPU) -> ModuleWeights:
     """Returns the weights of a new model on this device."""
     assert isinstance(task, TorchTask)
     model = new_model(task, plan.seed)
     # PEFT keeps the random head that it has replaced, which differs in each start of a script.
     unused = replaced_keys(model) if has_module(task) else []
-    weights = Weights(model, plan.weights, device, unused)
+    weights = ModuleWeights(model, plan.weights, device, unused)
     # Releases of Transformers name and join a base's weights differently, but give it the same pin.
     sites_share_code = not task.clients and (plan.run is None or plan.run.plain_sha256)
     if sites_share_code and plan.weights is None and task._fluffle_pins_frozen():
@@ -109,13 +109,13 @@ def _call_once(task: TorchTask, model: nn.Module, seed: int, device: torch.devic
     here = copy.copy(task)  # another trainer may use the task on a GPU
     move_members(here, device)
     objective = Objective(here, model.eval(), device)
-    plain = Batches(task, "dataset", device, model)
+    plain = TorchBatches(task, "dataset", device, model)
     errors = []
     for size, batches in batches_to_try(plain, objective):
         try:
-            with seeded(seed):
+            with temporary_seed(seed):
                 batch = batches.take(np.arange(size, dtype=np.int32) % len(batches))
-            with selection.on_one_core(), seeded(seed), torch.no_grad():
+            with selection.on_one_core(), temporary_seed(seed), torch.no_grad():
                 objective.forward(batch)
             return
         except Exception as error:
@@ -144,7 +144,7 @@ class _Place(NamedTuple):
                 setattr(module, attribute, tensor)
 
 
-class Weights:
+class ModuleWeights:
     """The weights of one model. A *whole* model has all of them by their names in messages."""
 
     def __init__(
@@ -163,7 +163,7 @@ class Weights:
         in_state = {id(tensor) for tensor in state.values()}
         places = _places_of(model)
         keys = {key: id(tensor) for key, tensor in state.items() if id(tensor) in places}
-        chosen = grouped(table or WeightsTable(), keys)
+        chosen = assign_groups(table or WeightsTable(), keys)
         if not any(parameter.requires_grad for parameter in model.parameters()):
             raise UserError(
                 "the model has no trainable weights. Set requires_grad = True on the parameters "
@@ -197,7 +197,7 @@ class Weights:
         self.first = self.read()
         self.spec = spec(self.first)
         used = {name for key, name in self.names.items() if key not in unused}
-        self.travel = Travel(self.first, self.groups, unused=self.groups.keys() - used)
+        self.travel = WeightSelection(self.first, self.groups, unused=self.groups.keys() - used)
         self.model = model
         _move(model, device)
         self._unsent_values = [place.tensor.clone() for place in self._unsent]
@@ -220,7 +220,7 @@ class Weights:
 
     def checked(self, whole: Tensors, task_name: str) -> Tensors:
         """Returns the whole model. Raises: ValueError if it has other names, shapes or dtypes."""
-        if wrong := misfit(spec(whole), self.spec):
+        if wrong := spec_mismatch(spec(whole), self.spec):
             raise ValueError(f"these weights do not fit the model of {task_name}: {wrong}")
         return whole
 

@@ -8,14 +8,14 @@ from typing import Any
 
 import torch
 
-from fluffle.worker.engines.torch.step.forward_and_loss import Forward, Objective, Result
+from fluffle.worker.engines.torch.step.forward_and_loss import Forward, Objective, StepResult
 from fluffle.worker.type_aliases import Nested
 
 _NOTHING = Forward(None, None)
 
 
 @dataclass
-class Calls:
+class AlgorithmCalls:
     """An algorithm's calls for one batch. A task's step computes the loss with the outputs, so
     ``loss_of`` needs what ``predict`` has found.
     """
@@ -24,9 +24,9 @@ class Calls:
     #: The position of the batch in its epoch.
     position: int
     #: Returns the loss that the algorithm gets.
-    weigh: Callable[[Result], torch.Tensor] = lambda result: result.loss
+    weigh: Callable[[StepResult], torch.Tensor] = lambda result: result.loss
     #: None until the algorithm asks for the task's loss.
-    result: Result | None = None
+    result: StepResult | None = None
     _forward: Forward = _NOTHING
 
     def predict(self, batch: Any) -> Nested:

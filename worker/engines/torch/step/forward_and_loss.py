@@ -13,9 +13,14 @@ from typing import Any, NamedTuple, SupportsFloat
 import torch
 from torch import nn
 
-from fluffle.plugins.registry import blamed
+from fluffle.plugins.registry import explain_plugin_errors
 from fluffle.schemas import UserError
-from fluffle.worker.engines.torch.data.batches import Batches, TorchBatch, as_given, given_targets
+from fluffle.worker.engines.torch.data.batches import (
+    TorchBatch,
+    TorchBatches,
+    as_loader_batch,
+    given_targets,
+)
 from fluffle.worker.engines.torch.step.metric_kinds import Metrics
 from fluffle.worker.engines.torch.step.predictions import IGNORED, THRESHOLDS, Mean
 from fluffle.worker.tasks.torch.task import (
@@ -74,7 +79,7 @@ class Forward(NamedTuple):
     loss_of_step: Loss | None = None
 
 
-class Result(NamedTuple):
+class StepResult(NamedTuple):
     """A batch with its outputs and its loss."""
 
     batch: TorchBatch
@@ -86,7 +91,7 @@ class Result(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Resolved:
+class TaskContract:
     """How a task's outputs and loss are read."""
 
     outputs_kind: Outputs | None
@@ -97,7 +102,7 @@ class Resolved:
     #: For programs of earlier releases: computes a loss, and finds its divisor.
     watch: Callable[[Callable[[], torch.Tensor]], Loss] | None = None
     #: For programs of earlier releases: changes the batches.
-    convert: Callable[[Batches], Batches] | None = None
+    convert: Callable[[TorchBatches], TorchBatches] | None = None
 
 
 class Objective:
@@ -108,7 +113,7 @@ class Objective:
         task: TorchTask,
         model: nn.Module,
         device: torch.device,
-        resolved: Resolved | None = None,
+        resolved: TaskContract | None = None,
     ) -> None:
         """resolved: replaces what the task states. Raises: UserError if the task's loss, metrics or
         precision cannot be used.
@@ -127,12 +132,12 @@ class Objective:
         self.resolved = resolved or self._as_stated()
         self.metrics = Metrics.of(task, device)
 
-    def _as_stated(self) -> Resolved:
+    def _as_stated(self) -> TaskContract:
         kind = _OUTPUTS_OF.get(self._kind)
         # A step may give its loss the classes on another axis.
         kind = None if self.has_step and kind not in THRESHOLDS else kind
         ignored = getattr(self._loss, "ignore_index", None)
-        return Resolved(
+        return TaskContract(
             self._stated("outputs", kind),
             self._stated("ignore_index", ignored if type(ignored) is int else IGNORED),
             self._stated("batch_weight", "sum" if self._reduction == "sum" else None),
@@ -157,7 +162,7 @@ class Objective:
         """Whether the loss is a sum over the examples of a batch, and not a mean."""
         return bool(self.resolved.batch_weight == "sum")
 
-    def result(self, batch: TorchBatch, size: int, position: int = 0) -> Result:
+    def result(self, batch: TorchBatch, size: int, position: int = 0) -> StepResult:
         """Returns the outputs and the loss of a batch, with the model as it is now."""
         with self.forward_pass(size):
             return self.result_of(batch, self.forward(batch, position))
@@ -174,7 +179,7 @@ class Objective:
         """Calls the model or the step. position: that of the batch in its epoch."""
         x = self.task.preprocess(batch.x)
         if not self.has_step:
-            given = called(self.model, x)
+            given = call_model(self.model, x)
             if isinstance(given, tuple) and self.has_own_loss:
                 return Forward(given, given)
             return Forward(given, getattr(given, "logits", given))  # as in transformers
@@ -182,17 +187,17 @@ class Objective:
 
         def step() -> Any:
             nonlocal outputs
-            loss, outputs = self._stepped(batch, x, position)
+            loss, outputs = self._run_step(batch, x, position)
             return loss
 
-        loss = self._computed(batch, step)
+        loss = self._compute_loss(batch, step)
         return Forward(outputs, outputs, loss)
 
-    def _stepped(self, batch: TorchBatch, x: Nested, position: int) -> tuple[Any, Nested]:
+    def _run_step(self, batch: TorchBatch, x: Nested, position: int) -> tuple[Any, Nested]:
         """Returns the loss and the outputs of a step."""
         if not has_step(self.task):
-            return self._training_step(as_given(batch, x), x, position)
-        stepped = self.task.step(self.model, as_given(batch, x))
+            return self._training_step(as_loader_batch(batch, x), x, position)
+        stepped = self.task.step(self.model, as_loader_batch(batch, x))
         if isinstance(stepped, tuple) and len(stepped) == 2:
             return stepped
         loss = getattr(stepped, "loss", stepped)
@@ -209,11 +214,11 @@ class Objective:
             stepped = method(*arguments)
         if not (seen or self.model.training):
             with suppress(Exception):  # the module need not have a ``forward`` for these inputs
-                seen.append(called(self.model, x))
+                seen.append(call_model(self.model, x))
         loss = stepped.get("loss") if isinstance(stepped, Mapping) else stepped
         return loss, getattr(seen[0], "logits", seen[0]) if seen else None
 
-    def result_of(self, batch: TorchBatch, forward: Forward) -> Result:
+    def result_of(self, batch: TorchBatch, forward: Forward) -> StepResult:
         """Adds the task's loss to a forward pass. Raises: UserError if there is none."""
         outputs = forward.outputs
         if isinstance(outputs, torch.Tensor) and outputs.dtype in _HALF.values():
@@ -221,7 +226,7 @@ class Objective:
         if _is_squeezed(outputs, batch.y):
             outputs = outputs[None]
         loss = forward.loss_of_step or self._loss_for(batch, forward.given, outputs)
-        return Result(batch, forward, _detached(outputs), loss.value, loss.divisor)
+        return StepResult(batch, forward, _detached(outputs), loss.value, loss.divisor)
 
     def _loss_for(self, batch: TorchBatch, given: Nested, outputs: Nested) -> Loss:
         if self.has_step:
@@ -236,13 +241,13 @@ class Objective:
             )
         if not self.has_own_loss and getattr(outputs, "ndim", None) == 0:
             outputs = outputs[None]  # the loss's weights do not fit one squeezed output
-        fitted = LossInputs(outputs, self._fitted(batch.y, outputs))
+        fitted = LossInputs(outputs, self._coerce_targets(batch.y, outputs))
         plain = LossInputs(given, given_targets(batch))
         arguments = self.arguments_of("the loss", self._loss, plain, fitted)
         # On the CPU, autocast computes BCELoss in float32. On CUDA, it refuses this loss.
         is_refused = self.task.mixed_precision is not None and self.is_loss(nn.BCELoss)
         with torch.autocast(self.device.type, enabled=False) if is_refused else nullcontext():
-            return self._computed(batch, partial(self._loss, *arguments))
+            return self._compute_loss(batch, partial(self._loss, *arguments))
 
     def arguments_of(
         self, name: str, function: Measure, plain: LossInputs, fitted: LossInputs
@@ -253,14 +258,14 @@ class Objective:
         takes_fitted = self.resolved.takes_fitted
         return fitted if takes_fitted and takes_fitted(name, function, plain, fitted) else plain
 
-    def _computed(self, batch: TorchBatch, compute: Callable[[], torch.Tensor]) -> Loss:
+    def _compute_loss(self, batch: TorchBatch, compute: Callable[[], torch.Tensor]) -> Loss:
         """Raises: UserError if the loss is no tensor, or its divisor is no number."""
         if self.resolved.watch:
             return self.resolved.watch(lambda: self._as_number(compute()))
         weight = None
         if callable(self.resolved.batch_weight):  # first, because a step may change its batch
-            with blamed("batch_weight failed", self.task):
-                weight = self.resolved.batch_weight(as_given(batch, batch.x))
+            with explain_plugin_errors("batch_weight failed", self.task):
+                weight = self.resolved.batch_weight(as_loader_batch(batch, batch.x))
             if getattr(weight, "ndim", 0) or not hasattr(weight, "__float__"):
                 raise UserError("batch_weight must return one number, such as mask.sum()")
         return Loss(self._as_number(compute()), weight)
@@ -271,16 +276,18 @@ class Objective:
             raise UserError(f"{source} returned a {type(loss).__name__}. Return a tensor.")
         return loss if loss.ndim == 0 else loss.mean()
 
-    def loss_inputs(self, result: Result) -> tuple[LossInputs, LossInputs]:
+    def loss_inputs(self, result: StepResult) -> tuple[LossInputs, LossInputs]:
         """Returns the outputs and the targets: as in a plain loop, and fitted."""
         plain = LossInputs(_detached(result.forward.given), given_targets(result.batch))
-        return plain, LossInputs(result.outputs, self._fitted(result.batch.y, result.outputs))
+        return plain, LossInputs(
+            result.outputs, self._coerce_targets(result.batch.y, result.outputs)
+        )
 
     def metric_of(self, name: str, plain: LossInputs, fitted: LossInputs | None = None) -> Any:
         """Returns the value of a metric of a batch."""
-        fitted = fitted or plain._replace(y=self._fitted(plain.y, plain.outputs))
+        fitted = fitted or plain._replace(y=self._coerce_targets(plain.y, plain.outputs))
         metric = self.metrics.of_batch[name]
-        with torch.no_grad(), blamed(f"the metric {name} failed", self.task):
+        with torch.no_grad(), explain_plugin_errors(f"the metric {name} failed", self.task):
             return metric(*self.arguments_of(f"the metric {name}", metric, plain, fitted))
 
     def _are_classes(self, y: Nested) -> bool:
@@ -292,14 +299,14 @@ class Objective:
         """Returns whether the loss counts one of these fitted targets."""
         return not self._are_classes(y) or (y != self.resolved.ignored).any()
 
-    def mean_loss(self, result: Result, size: int) -> Mean:
+    def mean_loss(self, result: StepResult, size: int) -> Mean:
         """Returns the loss with the weight of its batch. A sum becomes a mean."""
         batch, loss = result.batch, result.loss.detach()
         if self.adds_up:
             return Mean(loss / size, size)
         if result.divisor is not None:
             return Mean(loss, result.divisor)
-        y = self._fitted(batch.y, result.outputs)
+        y = self._coerce_targets(batch.y, result.outputs)
         is_known = not (self.has_own_loss or self.resolved.batch_weight)
         if not self._are_classes(y):  # a collate may join items that have several targets each
             has_rows = is_known and isinstance(batch.y, torch.Tensor) and batch.y.ndim > 0
@@ -311,7 +318,7 @@ class Objective:
         # Without targets, the loss may be 0 / 0.
         return Mean(loss, size * (self.has_targets(y) | ~loss.isnan()))
 
-    def _fitted(self, y: Nested, outputs: Nested) -> Nested:
+    def _coerce_targets(self, y: Nested, outputs: Nested) -> Nested:
         """Returns targets in the form that PyTorch's losses take. They would compare each of n
         outputs of shape (n, 1) with each of n targets of shape (n,).
         """
@@ -375,7 +382,7 @@ def _is_of_pytorch(function: Any) -> bool:
     return str(getattr(function, "__module__", "")).startswith("torch.")
 
 
-def called(model: nn.Module, x: Nested) -> Nested:
+def call_model(model: nn.Module, x: Nested) -> Nested:
     """Returns what the model returns for these inputs, which may be several."""
     if isinstance(x, torch.Tensor):
         return model(x)

@@ -9,10 +9,10 @@ from typing import Any, NamedTuple
 import torch
 from torch import nn
 
-from fluffle.base.errors import nearest
+from fluffle.base.errors import closest_name
 from fluffle.schemas import UserError
 from fluffle.schemas.metrics.criterion import NAMED
-from fluffle.worker.engines.torch.device.task_tensors import moved
+from fluffle.worker.engines.torch.device.task_tensors import copy_on_device
 from fluffle.worker.metrics.accumulator import Framework
 from fluffle.worker.metrics.kinds import (
     OverAll,
@@ -52,7 +52,9 @@ class Metrics(NamedTuple):
         over_all = {
             name: one for name, one in metrics.items() if is_over_all(one) or is_cumulative(one)
         }
-        of_batch = {n: moved(one, device) for n, one in metrics.items() if n not in over_all}
+        of_batch = {
+            n: copy_on_device(one, device) for n, one in metrics.items() if n not in over_all
+        }
         return cls({name: _outputs_first(one) for name, one in of_batch.items()}, over_all)
 
     @property
@@ -92,7 +94,7 @@ def _placed(device: torch.device, metric: Any) -> Any:
 def _checked(metric: Any) -> Any:
     names = (ACCURACY, *NAMED, *REGRESSION)
     if isinstance(metric, str) and metric not in names:
-        meant = f" Did you mean {near!r}?" if (near := nearest(metric, names)) else ""
+        meant = f" Did you mean {near!r}?" if (near := closest_name(metric, names)) else ""
         own = meant or " Pass any other as a function, in fl.over_all."
         raise UserError(f"there is no metric {metric!r}, only {', '.join(names)}.{own}")
     if inspect.isclass(metric) or not (

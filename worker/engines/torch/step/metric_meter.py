@@ -11,12 +11,17 @@ from typing import Any, SupportsFloat
 import torch
 
 from fluffle.schemas import UserError
-from fluffle.worker.engines.torch.device.transfers import on_host
+from fluffle.worker.engines.torch.device.transfers import iter_on_host
 from fluffle.worker.engines.torch.monai_support import Cumulative
-from fluffle.worker.engines.torch.step.forward_and_loss import LossInputs, Objective, Result
+from fluffle.worker.engines.torch.step.forward_and_loss import LossInputs, Objective, StepResult
 from fluffle.worker.engines.torch.step.metric_kinds import ACCURACY, framework_on
-from fluffle.worker.engines.torch.step.predictions import Mean, accuracy_of, aligned, predictions_of
-from fluffle.worker.metrics.accumulator import Tally
+from fluffle.worker.engines.torch.step.predictions import (
+    Mean,
+    accuracy_of,
+    align_outputs,
+    predictions_of,
+)
+from fluffle.worker.metrics.accumulator import MetricAccumulator
 from fluffle.worker.metrics.kinds import is_cumulative
 from fluffle.worker.metrics.predictions import Predictions
 from fluffle.worker.tasks.task import positive_of
@@ -25,7 +30,7 @@ from fluffle.worker.tasks.torch.task import loading_of
 _NO_TARGETS = "the metrics need targets, but the items have none. Name them with label=."
 
 
-class Meter:
+class MetricMeter:
     """Measures the loss, the task's metrics of a batch, and some metrics over all examples."""
 
     def __init__(self, objective: Objective, over_all: Mapping[str, Any]) -> None:
@@ -35,11 +40,13 @@ class Meter:
             n: Cumulative(n, one) for n, one in over_all.items() if is_cumulative(one)
         }
         others = {name: one for name, one in over_all.items() if name not in self._cumulative}
-        self._tally = Tally(others, framework_on(objective.device), positive_of(objective.task))
+        self._tally = MetricAccumulator(
+            others, framework_on(objective.device), positive_of(objective.task)
+        )
         #: The values of each batch stay tensors, because reading one would wait for the GPU.
         self.means: dict[str, list[Mean]] = defaultdict(list)
 
-    def add(self, size: int, result: Result) -> None:
+    def add(self, size: int, result: StepResult) -> None:
         """Add a batch of this size. Raises: UserError if a metric does not fit it."""
         objective = self._objective
         self.means["loss"].append(objective.mean_loss(result, size))
@@ -70,7 +77,7 @@ class Meter:
                 raise UserError(_NO_TARGETS)
             cumulative.add(*plain)
 
-    def join(self, other: Meter) -> None:
+    def join(self, other: MetricMeter) -> None:
         """Add the batches of another meter. All metrics over all examples ``can_be_joined``."""
         for name, means in other.means.items():
             self.means[name] += means
@@ -98,7 +105,7 @@ class Meter:
     def _predictions(self, fitted: LossInputs) -> Predictions:
         kind = self._objective.resolved.outputs_kind
         if kind is None and self._objective.metrics.names - {"auc"}:
-            aligned(None, *fitted)  # only the AUC needs no threshold
+            align_outputs(None, *fitted)  # only the AUC needs no threshold
         found = predictions_of(kind, *fitted, self._objective.resolved.ignored)
         if found.are_classes and (self._objective.takes_classes or self._states_outputs):
             return found._replace(are_logits=kind != "class_probabilities")
@@ -108,7 +115,7 @@ class Meter:
         """Returns the metrics by name, unless no batch counts."""
         found = {}
         for name, means in self.means.items():
-            numbers = dict(on_host([number for mean in means for number in mean]))
+            numbers = dict(iter_on_host([number for mean in means for number in mean]))
             pairs = ((numbers[i], float(numbers[i + 1])) for i in range(0, len(numbers), 2))
             # The mean of a batch without targets is NaN.
             if counted := [(value, weight) for value, weight in pairs if weight]:

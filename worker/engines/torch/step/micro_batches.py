@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator, Sequence
 import torch
 
 from fluffle.worker.engines.torch.data.batches import TorchBatch
-from fluffle.worker.engines.torch.step.forward_and_loss import Objective, Result
+from fluffle.worker.engines.torch.step.forward_and_loss import Objective, StepResult
 
 #: Micro batches, each after its number of examples.
 Parts = Sequence[tuple[int, TorchBatch]]
@@ -41,7 +41,7 @@ class MicroBatches:
         """n_i / n of the present micro batch."""
         return self._size / self._examples
 
-    def weighed(self, result: Result) -> torch.Tensor:
+    def weighted_loss(self, result: StepResult) -> torch.Tensor:
         """Returns the task's loss of the present micro batch, with the factor in its gradient."""
         loss = result.loss
         if self.share == 1:

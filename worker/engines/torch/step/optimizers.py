@@ -37,7 +37,7 @@ class GradientOverflow(UserError):
     """The loss scale with which the training has begun is too large."""
 
 
-class LocalOptimizer:
+class TorchOptimizer:
     """Turns the loss of a batch into one step of the weights."""
 
     def __init__(
@@ -64,7 +64,7 @@ class LocalOptimizer:
         self._inner: Any = None
         self._first: dict[int, dict[str, Any]] = {}
         if scales_loss or not is_plain:
-            self._inner = _made(table, parameters, options)
+            self._inner = _make_optimizer(table, parameters, options)
             self._first = copy.deepcopy(self._inner.state_dict()["state"])
         # Few optimizers take the sparse gradients of an embedding, and no clipping does.
         is_sparse_adam = isinstance(self._inner, torch.optim.SparseAdam)
@@ -205,7 +205,7 @@ def _state_in(state: Tensors, group: str, device: torch.device) -> dict[int, dic
     return found
 
 
-def _made(
+def _make_optimizer(
     table: TrainingTable, parameters: Mapping[str, nn.Parameter], options: dict[str, Any]
 ) -> Any:
     """Returns the optimizer of ``torch.optim`` that the table names."""

@@ -9,7 +9,7 @@ import torch
 
 from fluffle.schemas import UserError
 from fluffle.worker.engines.torch.tensors import view_of
-from fluffle.worker.metrics.predictions import Predictions, of_classes, of_labels
+from fluffle.worker.metrics.predictions import Predictions, class_predictions, label_predictions
 from fluffle.worker.tasks.torch.task import Outputs
 from fluffle.worker.type_aliases import Nested
 
@@ -26,7 +26,9 @@ class Mean(NamedTuple):
     weight: SupportsFloat
 
 
-def aligned(kind: Outputs | None, outputs: Nested, y: Nested) -> tuple[torch.Tensor, torch.Tensor]:
+def align_outputs(
+    kind: Outputs | None, outputs: Nested, y: Nested
+) -> tuple[torch.Tensor, torch.Tensor]:
     """Returns the outputs, with any classes on axis 1, and a target for each prediction."""
     if not (isinstance(y, torch.Tensor) and isinstance(outputs, torch.Tensor)):
         raise UserError("it needs one tensor of outputs and one of targets")
@@ -56,7 +58,7 @@ def aligned(kind: Outputs | None, outputs: Nested, y: Nested) -> tuple[torch.Ten
 
 def accuracy_of(kind: Outputs | None, outputs: Nested, y: Nested, ignored: int) -> Mean:
     """Returns the share of right predictions in a batch."""
-    scores, truth = aligned(kind, outputs, y)
+    scores, truth = align_outputs(kind, outputs, y)
     if kind in THRESHOLDS:
         right = (scores > THRESHOLDS[kind]) == (truth > 0.5)
     else:
@@ -71,10 +73,10 @@ def accuracy_of(kind: Outputs | None, outputs: Nested, y: Nested, ignored: int) 
 def predictions_of(kind: Outputs | None, outputs: Nested, y: Nested, ignored: int) -> Predictions:
     """Returns a batch as the named metrics take it."""
     if kind is None and getattr(outputs, "shape", 0) == getattr(y, "shape", 1):
-        return of_labels(view_of(outputs), view_of(y), None)  # enough for the AUC
-    scores, truth = map(view_of, aligned(kind, outputs, y))
+        return label_predictions(view_of(outputs), view_of(y), None)  # enough for the AUC
+    scores, truth = map(view_of, align_outputs(kind, outputs, y))
     if kind not in THRESHOLDS:
-        return of_classes(scores, truth, None, 1, ignored)
+        return class_predictions(scores, truth, None, 1, ignored)
     if scores.ndim != 2 or scores.shape[1] == 1:
         scores, truth = scores[truth != ignored], truth[truth != ignored]
-    return of_labels(scores, truth, are_logits=kind == "logit")
+    return label_predictions(scores, truth, are_logits=kind == "logit")
