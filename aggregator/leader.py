@@ -47,7 +47,7 @@ from fluffle.aggregator.coordinator.effects import (
 from fluffle.aggregator.coordinator.rejection_groups import OF_THEIR_TIME, REASONS
 from fluffle.aggregator.disk_space import space_for_updates
 from fluffle.aggregator.earlier import join_by_update, stall_report_of_transfer, warn_if_unchecked
-from fluffle.aggregator.ledger.experiment_record import MAX_DEVICE_NAME, record_device
+from fluffle.aggregator.ledger.experiment_and_environment import MAX_DEVICE_NAME, record_device
 from fluffle.aggregator.ledger.facts.site_verdicts import newest_verdicts
 from fluffle.aggregator.ledger.facts.totals import Traffic
 from fluffle.aggregator.ledger.writer import Ledger

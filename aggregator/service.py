@@ -14,7 +14,7 @@ from fluffle.aggregator.disk_space import Disk, free_bytes, other_models
 from fluffle.aggregator.leader import Leader
 from fluffle.aggregator.ledger.corruption_checks import diagnose_damage
 from fluffle.aggregator.ledger.disk import explain_write_errors
-from fluffle.aggregator.ledger.experiment_record import write_record
+from fluffle.aggregator.ledger.experiment_and_environment import write_record
 from fluffle.aggregator.ledger.facts.epsilon import INITIAL_CAVEAT, noise_of, require_accounting
 from fluffle.aggregator.ledger.facts.totals import Traffic
 from fluffle.aggregator.ledger.provenance import stages_of, write_provenance

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from contextlib import closing
 from pathlib import Path
 
-from fluffle.aggregator.ledger.experiment_record import read_environments
+from fluffle.aggregator.ledger.experiment_and_environment import read_environments
 from fluffle.aggregator.ledger.orphan_files import RECORDED
 from fluffle.aggregator.ledger.reader import LEDGER, LedgerReader
 from fluffle.aggregator.strategies.methods.balanced.strategy import CACHE_MB, BalancedParameters

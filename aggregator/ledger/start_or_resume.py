@@ -8,7 +8,7 @@ from pathlib import Path
 
 from fluffle.aggregator.ledger.database import Database
 from fluffle.aggregator.ledger.earlier import repeats_earlier_run
-from fluffle.aggregator.ledger.experiment_record import numeric_platform
+from fluffle.aggregator.ledger.experiment_and_environment import numeric_platform
 from fluffle.aggregator.ledger.facts.epsilon import new_secrets
 from fluffle.aggregator.ledger.orphan_files import refuse_newer, refuse_without_run
 from fluffle.aggregator.ledger.provenance import check_unchanged

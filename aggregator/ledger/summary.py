@@ -9,7 +9,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
-from fluffle.aggregator.ledger.experiment_record import training_devices
+from fluffle.aggregator.ledger.experiment_and_environment import training_devices
 from fluffle.aggregator.ledger.facts import totals
 from fluffle.aggregator.ledger.facts.absent_clients import absent_clients
 from fluffle.aggregator.ledger.facts.epsilon import privacy_of

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from fluffle.aggregator.disk_space import Disk
 from fluffle.aggregator.mechanisms.noise import NoiseSource
-from fluffle.aggregator.strategies.arithmetic.clipping import AdaptiveNorm
+from fluffle.aggregator.strategies.arithmetic.adaptive_clipping import AdaptiveNorm
 from fluffle.aggregator.strategies.base import Parameters, Strategy, listener_of, unwrap_strategy
 from fluffle.aggregator.strategies.custom import CustomStrategy, custom_strategy
 from fluffle.aggregator.strategies.extras import check_fits, is_built_in, methods_of

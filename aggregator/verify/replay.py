@@ -24,7 +24,7 @@ from fluffle.aggregator.coordinator.client_selector import client_order
 from fluffle.aggregator.coordinator.lora_ranks import pad_to_full_rank
 from fluffle.aggregator.disk_space import Disk
 from fluffle.aggregator.ledger.earlier import refuse_two_rules
-from fluffle.aggregator.ledger.experiment_record import numeric_platform
+from fluffle.aggregator.ledger.experiment_and_environment import numeric_platform
 from fluffle.aggregator.ledger.facts.epsilon import noise_of
 from fluffle.aggregator.ledger.provenance import CODE, changed_file, stages_of
 from fluffle.aggregator.ledger.reader import LedgerReader

@@ -30,7 +30,8 @@ from fluffle.broker.transport import Envelope
 from fluffle.commands.site_join import SiteOptions, _first_connection
 from fluffle.schemas import UserError
 from fluffle.site.setup.connection_check import ConnectionCheck
-from fluffle.site.setup.folder import Invitation, SiteFolder
+from fluffle.site.setup.folder import SiteFolder
+from fluffle.site.setup.invitation import Invitation
 from tests.broker.conftest import PATIENCE_S
 from tests.broker.tls import PASSWORD, SITE, Certificates, SecureNode
 from tests.connect_proxy import ConnectProxy

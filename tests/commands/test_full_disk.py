@@ -8,7 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from fluffle.site.setup.folder import Invitation, SiteFolder
+from fluffle.site.setup.folder import SiteFolder
+from fluffle.site.setup.invitation import Invitation
 from tests.runs import write_run
 
 pytestmark = pytest.mark.slow

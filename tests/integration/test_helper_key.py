@@ -17,7 +17,7 @@ from fluffle.helper.ledger import HelperLedger
 from fluffle.schemas import Experiment, GlobalModel, Plan, RunStamp, UserError
 from fluffle.schemas.secure_masks import signer_key
 from fluffle.site import audit_log
-from fluffle.site.setup.folder import Invitation
+from fluffle.site.setup.invitation import Invitation
 from fluffle.worker.services.masker import Masker
 from tests.integration.processes import PATIENCE_S, Start, verified, wait_until
 from tests.monitor.test_health_checks import asked

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from typer.testing import CliRunner
 
-from fluffle.aggregator.ledger.experiment_record import read_environments
+from fluffle.aggregator.ledger.experiment_and_environment import read_environments
 from fluffle.commands.app import app
 from fluffle.config.differences import differences, not_defaults
 from fluffle.config.experiment_file import load_experiment

@@ -13,7 +13,8 @@ from typer.testing import CliRunner
 
 from fluffle.commands.app import app
 from fluffle.schemas import UserError
-from fluffle.site.setup.folder import Invitation, SiteFolder
+from fluffle.site.setup.folder import SiteFolder
+from fluffle.site.setup.invitation import Invitation
 from tests.site.test_commands import says
 
 

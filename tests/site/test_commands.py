@@ -28,7 +28,8 @@ from fluffle.commands.app import app
 from fluffle.doctor.rabbitmq import find_settings
 from fluffle.schemas import UserError
 from fluffle.site.audit_log import AuditLog
-from fluffle.site.setup.folder import Invitation, SiteFolder
+from fluffle.site.setup.folder import SiteFolder
+from fluffle.site.setup.invitation import Invitation
 from fluffle.site.setup.process_lock import hold_site_lock
 from fluffle.worker.tasks import registry as tasks
 

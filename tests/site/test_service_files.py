@@ -11,7 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from fluffle.site.setup.folder import Invitation, SiteFolder
+from fluffle.site.setup.folder import SiteFolder
+from fluffle.site.setup.invitation import Invitation
 from fluffle.site.setup.service_files import WRITERS
 from tests.site.test_commands import says
 from tests.site.test_studies import refusal

@@ -26,6 +26,7 @@ from fluffle.worker.data.declared_classes import (
 )
 from fluffle.worker.data.description import Described, Description, with_description
 from fluffle.worker.data.description_diff import compare, refuse_differences
+from fluffle.worker.data.feature_encoding import Encoded
 from fluffle.worker.data.nested_arrays import (
     Examples,
     is_structured,
@@ -33,7 +34,6 @@ from fluffle.worker.data.nested_arrays import (
     map_structure,
     named_leaves,
 )
-from fluffle.worker.data.raw_table import Encoded
 from fluffle.worker.data.reader_log import JOURNAL
 from fluffle.worker.data.reading_context import check_may_learn
 from fluffle.worker.type_aliases import Leaf, Nested

@@ -24,8 +24,10 @@ from fluffle.worker.data.data_frames import (
     differences,
     matching_places,
 )
+from fluffle.worker.data.date_parsing import as_times, time_warnings
 from fluffle.worker.data.declared_classes import columns_of, select_columns
 from fluffle.worker.data.description import Description, Division, checksum_of, with_description
+from fluffle.worker.data.feature_encoding import Encoded
 from fluffle.worker.data.file_cells import FileCells
 from fluffle.worker.data.folds import Fold, fold_of
 from fluffle.worker.data.groups import (
@@ -35,11 +37,9 @@ from fluffle.worker.data.groups import (
     shared_group_warnings,
 )
 from fluffle.worker.data.nested_arrays import Examples
-from fluffle.worker.data.raw_table import Encoded
 from fluffle.worker.data.reader_log import JOURNAL
 from fluffle.worker.data.reading_context import check_may_learn, only_validates
 from fluffle.worker.data.splits import Mask, Split
-from fluffle.worker.data.timestamps import as_times, time_warnings
 
 #: An array with pictures has at least this number of axes.
 _OF_PICTURE = 3

@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 from fluffle.schemas.metadata.table_encoding import ColumnEncoding, ColumnSummary
 from fluffle.worker.data.description import Description
 from fluffle.worker.data.description_diff import MIN_VALUES, outliers
-from fluffle.worker.data.raw_table import RawTable, Rule
+from fluffle.worker.data.feature_encoding import RawTable, Rule
 from fluffle.worker.type_aliases import Nested
 
 #: Wider tables have pixels or genes, and more clients are people or devices. Among so many, some

@@ -11,9 +11,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fluffle.schemas.metadata.table_encoding import ColumnSummary, Encoding, TableFormat
+from fluffle.worker.data.feature_encoding import Encoded, RawTable
 from fluffle.worker.data.file_cells import FileCells
 from fluffle.worker.data.nested_arrays import Examples
-from fluffle.worker.data.raw_table import Encoded, RawTable
 from fluffle.worker.type_aliases import Nested
 
 

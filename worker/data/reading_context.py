@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from fluffle.schemas import UserError
-from fluffle.worker.data.raw_table import RawTable
+from fluffle.worker.data.feature_encoding import RawTable
 
 
 class ReadingContext(NamedTuple):

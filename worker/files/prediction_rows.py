@@ -20,7 +20,7 @@ from fluffle.worker.data.alignment import TRAINING
 from fluffle.worker.data.column_summaries import with_summaries
 from fluffle.worker.data.description import Description
 from fluffle.worker.data.description_diff import compare
-from fluffle.worker.data.raw_table import Encoded, Rule
+from fluffle.worker.data.feature_encoding import Encoded, Rule
 from fluffle.worker.files.reading_summary import condense_warnings, format_count, line
 from fluffle.worker.files.study_columns.column_matching import (
     is_outside,

@@ -15,13 +15,13 @@ from numpy.typing import NDArray
 from fluffle.base.errors import requires_extra
 from fluffle.schemas import UserError
 from fluffle.worker.data.client_data import ClientData, empty_client_warnings
+from fluffle.worker.data.date_parsing import as_times, time_warnings
 from fluffle.worker.data.declared_classes import (
     check_class_order,
     encode_classes,
     numbering_warnings,
 )
 from fluffle.worker.data.spellings import ClassOrder
-from fluffle.worker.data.timestamps import as_times, time_warnings
 from fluffle.worker.files.folder_listing import (
     Patterns,
     check_clients,

@@ -15,8 +15,8 @@ from fluffle.schemas.metadata.column_mapping import TableMapping
 from fluffle.schemas.tables.columns import Columns, DeclaredColumn, features_of, group_of, has_files
 from fluffle.worker.data.alignment import description_of
 from fluffle.worker.data.client_data import ClientData
+from fluffle.worker.data.feature_encoding import Encoded, RawTable, Rule
 from fluffle.worker.data.file_cells import FileCells
-from fluffle.worker.data.raw_table import Encoded, RawTable, Rule
 from fluffle.worker.data.reader_log import JOURNAL
 from fluffle.worker.data.reading_context import check_may_learn, is_at_site, lacks_files
 from fluffle.worker.files.folder_listing import stem_of

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 from fluffle.base.errors import printable
 from fluffle.schemas import UserError
 from fluffle.worker.files.table_formats.sheet import column_key
-from fluffle.worker.language.chats import Chat, as_list, chat_of, has_messages, is_answer
+from fluffle.worker.language.chat_messages import Chat, as_list, chat_of, has_messages, is_answer
 from fluffle.worker.language.text_files import TextRows
 
 #: The columns that need no argument.

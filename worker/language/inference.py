@@ -11,7 +11,7 @@ from numpy.typing import NDArray
 
 from fluffle.schemas import UserError
 from fluffle.worker.language import tokenisation
-from fluffle.worker.language.chats import Chat
+from fluffle.worker.language.chat_messages import Chat
 from fluffle.worker.language.columns import check_columns, is_chat, text_at
 from fluffle.worker.language.loss import classifier_inputs, inputs_of
 from fluffle.worker.language.pretrained_model import padding_of, positions_of

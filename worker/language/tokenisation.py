@@ -12,7 +12,7 @@ from numpy.typing import NDArray
 
 from fluffle.base.errors import describe, printable
 from fluffle.schemas import UserError
-from fluffle.worker.language.chats import Chat, is_answer
+from fluffle.worker.language.chat_messages import Chat, is_answer
 from fluffle.worker.language.earlier import earlier_date, is_earlier_run
 
 #: This text shows where a template writes a part of a message.

@@ -10,7 +10,7 @@ import json
 from dataclasses import dataclass, field
 from functools import cache
 
-from fluffle.aggregator.ledger.facts.outlier_sites import describe_outlier
+from fluffle.aggregator.ledger.facts.underperforming_sites import describe_outlier
 from fluffle.aggregator.ledger.reader import LedgerReader
 from fluffle.aggregator.ledger.site_results import SiteResult
 

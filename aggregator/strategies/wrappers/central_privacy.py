@@ -29,8 +29,8 @@ from dataclasses import dataclass
 import numpy as np
 
 from fluffle.aggregator.mechanisms.noise import NoiseSource
+from fluffle.aggregator.strategies.arithmetic.adaptive_clipping import AdaptiveNorm
 from fluffle.aggregator.strategies.arithmetic.clipping import (
-    AdaptiveNorm,
     clip_by_global_norm,
     clip_per_tensor,
     global_norm,

@@ -12,7 +12,7 @@ def show(folder: Path, json: options.OneLine = False) -> None:
     """Show a run's status, its settings that are not defaults, and its software versions."""
     from rich.console import Console
 
-    from fluffle.aggregator.ledger.experiment_record import read_environments
+    from fluffle.aggregator.ledger.experiment_and_environment import read_environments
     from fluffle.config.differences import format_value, not_defaults
     from fluffle.monitor.stall_diagnosis import rejected_text
     from fluffle.monitor.terminal_display import metric_rows, print_in_two_columns, status_text

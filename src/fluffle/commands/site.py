@@ -17,15 +17,9 @@ from fluffle.base.errors import MayPass, UserError, requires_extra
 from fluffle.base.output_files import check_output_file
 from fluffle.commands import broker, options, site_studies
 from fluffle.commands.site_studies import Folder
-from fluffle.site.setup.folder import (
-    AUDIT,
-    PASSWORD,
-    POLICY,
-    SITE,
-    Invitation,
-    SiteFolder,
-    write_file,
-)
+from fluffle.site.setup.file_writing import write_file
+from fluffle.site.setup.folder import AUDIT, PASSWORD, POLICY, SITE, SiteFolder
+from fluffle.site.setup.invitation import Invitation
 
 if TYPE_CHECKING:
     from fluffle.broker.rabbitmq.worker_port import RabbitMQWorkerPort

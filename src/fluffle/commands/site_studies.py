@@ -14,7 +14,8 @@ import typer
 from fluffle.base.errors import UserError, printable, requires_extra
 from fluffle.commands import options
 from fluffle.commands.summary import print_json
-from fluffle.site.setup.folder import SiteFolder, write_file
+from fluffle.site.setup.file_writing import write_file
+from fluffle.site.setup.folder import SiteFolder
 
 if TYPE_CHECKING:
     from fluffle.site.studies.approval import Inputs, SiteStudy

@@ -63,7 +63,7 @@ def status(
 
 def folder_status(folder: Path) -> dict[str, Any]:
     """Returns the run's status from its ledger."""
-    from fluffle.aggregator.ledger.experiment_record import training_devices
+    from fluffle.aggregator.ledger.experiment_and_environment import training_devices
     from fluffle.aggregator.ledger.facts.failed_clients import failed_clients
     from fluffle.aggregator.ledger.facts.quality_decline import decline_of
     from fluffle.aggregator.ledger.facts.version_sizes import small_versions

@@ -20,7 +20,7 @@ def flatten_metrics(metrics: Mapping[str, Any] | None, most: int = MAX_METRICS) 
     """Returns the metrics that are numbers. A list ``name`` becomes ``name.0``, ``name.1``, … if
     there is room for all of its numbers.
 
-    >>> flat({"long": [1, 2, 3], "short": [4], "loss": 0.5, "text": "a"}, most=3)
+    >>> flatten_metrics({"long": [1, 2, 3], "short": [4], "loss": 0.5, "text": "a"}, most=3)
     {'loss': 0.5, 'short.0': 4.0}
     """
     given = metrics if isinstance(metrics, Mapping) else {}

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any
 from weakref import ref
 
 from fluffle.aggregator.ledger.checksum import hash_of
-from fluffle.aggregator.ledger.experiment_record import data_of, first_start
+from fluffle.aggregator.ledger.experiment_and_environment import data_of, first_start
 from fluffle.aggregator.ledger.provenance import ARCHITECTURE, CODE, changed_file, stages_of
 from fluffle.aggregator.ledger.view import open_ledger, read_run_meta
 from fluffle.base.errors import describe

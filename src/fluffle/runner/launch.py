@@ -86,7 +86,7 @@ def _warn_if_not_compared(run: RunContext) -> None:
 @contextmanager
 def _as_before(run: RunContext) -> Iterator[RunContext]:
     """Inside this context, readers read the files as they did for the run in the folder."""
-    from fluffle.aggregator.ledger.experiment_record import first_start
+    from fluffle.aggregator.ledger.experiment_and_environment import first_start
     from fluffle.results.model_loading import last_stage
     from fluffle.worker.data.stored_readings import reading_as
     from fluffle.worker.tasks.registry import given_data, set_local_task

@@ -5,7 +5,7 @@ from __future__ import annotations
 import secrets
 from contextlib import ExitStack
 
-from fluffle.aggregator.ledger.experiment_record import first_start
+from fluffle.aggregator.ledger.experiment_and_environment import first_start
 from fluffle.aggregator.ledger.provenance import named_classes
 from fluffle.aggregator.ledger.view import read_run_meta
 from fluffle.aggregator.run_context import RunContext

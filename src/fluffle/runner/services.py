@@ -12,7 +12,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from fluffle.aggregator.ledger.disk import is_disk_error, write_error
-from fluffle.aggregator.ledger.experiment_record import record_device
+from fluffle.aggregator.ledger.experiment_and_environment import record_device
 from fluffle.aggregator.ledger.summary import stored_summary
 from fluffle.aggregator.run_context import RunContext
 from fluffle.aggregator.service import AggregatorService

@@ -16,7 +16,7 @@ from contextlib import closing
 from itertools import count, zip_longest
 from pathlib import Path
 
-from fluffle.aggregator.ledger import experiment_record, provenance
+from fluffle.aggregator.ledger import experiment_and_environment, provenance
 from fluffle.aggregator.ledger.checksum import SEAL
 from fluffle.aggregator.ledger.corruption_checks import diagnose_damage
 from fluffle.aggregator.ledger.disk import explain_write_errors
@@ -43,7 +43,7 @@ _RUN = (
     UPDATES,
     WEIGHTS,
     *provenance.FILES,
-    *experiment_record.FILES,
+    *experiment_and_environment.FILES,
     SUMMARY,
     EVENTS,
     SEAL,

@@ -10,7 +10,7 @@ import pytest
 
 from fluffle.aggregator.coordinator.site_metric_means import LAG
 from fluffle.aggregator.coordinator.timers import FINAL_WAIT_S
-from fluffle.aggregator.ledger.facts.outlier_sites import describe_outlier
+from fluffle.aggregator.ledger.facts.underperforming_sites import describe_outlier
 from fluffle.aggregator.ledger.site_results import SiteResult
 from fluffle.aggregator.ledger.view import RunFacts, open_ledger, read_run_facts
 from fluffle.aggregator.verify import verify

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from fluffle.aggregator.ledger.experiment_record import training_devices, write_record
+from fluffle.aggregator.ledger.experiment_and_environment import training_devices, write_record
 from fluffle.aggregator.observers.presence import EVERY_S, LINES, MAX_REMEMBERED, SILENT_S, Presence
 from fluffle.aggregator.run_context import RunContext
 from fluffle.aggregator.service import AggregatorService

@@ -13,11 +13,8 @@ from pydantic import ValidationError
 
 from fluffle.aggregator.ledger.reader import LedgerReader
 from fluffle.aggregator.mechanisms.noise import seeded_noise
-from fluffle.aggregator.strategies.arithmetic.clipping import (
-    AdaptiveNorm,
-    clip_per_tensor,
-    global_norm,
-)
+from fluffle.aggregator.strategies.arithmetic.adaptive_clipping import AdaptiveNorm
+from fluffle.aggregator.strategies.arithmetic.clipping import clip_per_tensor, global_norm
 from fluffle.aggregator.strategies.base import State, Strategy, model_of
 from fluffle.aggregator.strategies.registry import make_strategy, with_privacy
 from fluffle.aggregator.verify import verify

@@ -17,7 +17,7 @@ from pathlib import Path
 
 import pytest
 
-from fluffle.aggregator.ledger.experiment_record import FILES
+from fluffle.aggregator.ledger.experiment_and_environment import FILES
 from fluffle.aggregator.ledger.reader import LEDGER, LedgerReader
 from fluffle.aggregator.ledger.writer import Ledger
 from fluffle.aggregator.verify import verify

@@ -15,8 +15,8 @@ from PIL import Image
 import fluffle as fl
 from fluffle.schemas.tables.task_and_partition import PartitionTable, TaskTable
 from fluffle.worker.checks.held_out import check_auc_can_decide, held_out_warnings
+from fluffle.worker.data.date_parsing import as_times
 from fluffle.worker.data.reader_log import JOURNAL
-from fluffle.worker.data.timestamps import as_times
 from fluffle.worker.tasks.task import examples_of, positive_of
 
 

@@ -20,7 +20,7 @@ from fluffle.schemas import UserError
 from fluffle.schemas.metadata.column_mapping import ColumnMapping, TableMapping
 from fluffle.schemas.metadata.table_encoding import ColumnEncoding, Encoding
 from fluffle.schemas.tables.columns import Columns, DeclaredColumn
-from fluffle.worker.data.raw_table import RawTable, Rule
+from fluffle.worker.data.feature_encoding import RawTable, Rule
 from fluffle.worker.data.spellings import category_indices, spelling_key
 from fluffle.worker.files.reading_summary import format_count, format_names
 from fluffle.worker.files.table_formats.dispatch import FormatOptions, read_or_refuse, sheet_in

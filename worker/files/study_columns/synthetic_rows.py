@@ -13,7 +13,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fluffle.schemas.tables.columns import DeclaredColumn
-from fluffle.worker.data.raw_table import Rule
+from fluffle.worker.data.feature_encoding import Rule
 from fluffle.worker.files.table_formats.sheet import ColumnRequest, Sheet
 
 #: The extreme numbers show a task that clips its inputs in place.

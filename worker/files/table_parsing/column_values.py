@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 from pyarrow import compute
 
 from fluffle.schemas import UserError
-from fluffle.worker.data.raw_table import Rule
+from fluffle.worker.data.feature_encoding import Rule
 from fluffle.worker.data.spellings import spelling_key
 from fluffle.worker.files.reading_summary import format_count
 from fluffle.worker.files.table_formats import cell_parsing

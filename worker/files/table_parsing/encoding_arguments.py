@@ -21,7 +21,7 @@ from fluffle.schemas.metadata.table_encoding import (
     Encoding,
 )
 from fluffle.worker.data.client_data import ClientData
-from fluffle.worker.data.raw_table import Rule
+from fluffle.worker.data.feature_encoding import Rule
 from fluffle.worker.data.spellings import category_indices
 from fluffle.worker.files.reading_summary import format_names
 from fluffle.worker.files.table_formats import cell_parsing

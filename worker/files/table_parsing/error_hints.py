@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 
-from fluffle.worker.data.raw_table import Rule
+from fluffle.worker.data.feature_encoding import Rule
 from fluffle.worker.files.table_formats import cell_parsing
 from fluffle.worker.files.table_formats.sheet import ColumnRequest, column_key
 from fluffle.worker.files.table_parsing.file_table import FileTable

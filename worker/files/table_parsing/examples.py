@@ -19,10 +19,10 @@ from fluffle.schemas.metadata.table_encoding import TableFormat
 from fluffle.worker.data.alignment import description_of
 from fluffle.worker.data.client_data import ClientData, empty_client_warnings
 from fluffle.worker.data.column_summaries import client_skew_warnings
+from fluffle.worker.data.date_parsing import as_times, time_warnings
 from fluffle.worker.data.declared_classes import encode_classes, numbering_warnings
 from fluffle.worker.data.description import checksum_of
 from fluffle.worker.data.reading_context import check_declared
-from fluffle.worker.data.timestamps import as_times, time_warnings
 from fluffle.worker.files.folder_listing import stem_of
 from fluffle.worker.files.reading_summary import (
     condense_warnings,

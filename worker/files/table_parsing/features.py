@@ -9,7 +9,7 @@ from numpy.typing import NDArray
 
 from fluffle.schemas import UserError
 from fluffle.schemas.metadata.table_encoding import MAX_CATEGORIES, ColumnEncoding
-from fluffle.worker.data.raw_table import Encoded, RawTable, Rule
+from fluffle.worker.data.feature_encoding import Encoded, RawTable, Rule
 from fluffle.worker.data.reading_context import check_may_learn
 from fluffle.worker.files.table_parsing.column_values import ColumnReader
 from fluffle.worker.files.table_parsing.file_table import FileTable

@@ -12,7 +12,7 @@ from pyarrow import compute
 
 from fluffle.base.errors import closest_name
 from fluffle.schemas import UserError
-from fluffle.worker.data.raw_table import Rule
+from fluffle.worker.data.feature_encoding import Rule
 from fluffle.worker.files.reading_summary import format_names
 from fluffle.worker.files.table_formats import cell_parsing
 from fluffle.worker.files.table_formats.sheet import ColumnRequest, NoRows, Sheet, column_key

@@ -13,8 +13,8 @@ from fluffle.worker.data.alignment import description_of
 from fluffle.worker.data.client_data import ClientData
 from fluffle.worker.data.column_summaries import MAX_CLIENTS
 from fluffle.worker.data.description_diff import MIN_VALUES
+from fluffle.worker.data.feature_encoding import Encoded
 from fluffle.worker.data.groups import group_size_warnings, shared_group_warnings
-from fluffle.worker.data.raw_table import Encoded
 from fluffle.worker.data.spellings import PART
 from fluffle.worker.files.reading_summary import (
     format_classes,

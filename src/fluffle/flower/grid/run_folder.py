@@ -12,7 +12,7 @@ from functools import cached_property
 
 from fluffle.aggregator.ledger.corruption_checks import diagnose_damage
 from fluffle.aggregator.ledger.disk import explain_write_errors
-from fluffle.aggregator.ledger.experiment_record import write_record
+from fluffle.aggregator.ledger.experiment_and_environment import write_record
 from fluffle.aggregator.ledger.provenance import is_led_by_app, stages_of, write_provenance
 from fluffle.aggregator.ledger.summary import SUMMARY
 from fluffle.aggregator.ledger.view import open_ledger, read_run_facts, read_run_meta

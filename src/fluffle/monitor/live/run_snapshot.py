@@ -17,7 +17,7 @@ from typing import Any
 
 from fluffle.aggregator.ledger import view
 from fluffle.aggregator.ledger.corruption_checks import STUMBLES
-from fluffle.aggregator.ledger.experiment_record import training_devices
+from fluffle.aggregator.ledger.experiment_and_environment import training_devices
 from fluffle.aggregator.ledger.facts.sites import Site, results_since
 from fluffle.aggregator.ledger.facts.totals import UpdateSums
 from fluffle.aggregator.ledger.reader import LEDGER, LedgerReader, NoRun

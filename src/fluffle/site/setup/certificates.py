@@ -35,7 +35,8 @@ from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from fluffle.base.output_files import explain_os_errors
 from fluffle.schemas import UserError
-from fluffle.site.setup.folder import CERTIFICATE, KEY, NEW_KEY, write_file
+from fluffle.site.setup.file_writing import write_file
+from fluffle.site.setup.folder import CERTIFICATE, KEY, NEW_KEY
 
 T = TypeVar("T")
 AUTHORITY = "ca.pem"

@@ -1,32 +1,26 @@
 """The folder of a site: its settings, secrets, policy and log.
 
-    site.toml          name, broker, federation, task and data
-    policy.toml        what runs may require (``fluffle.site.policy.rules``)
-    password           the password of the site's user on the broker
-    proxy-password     the password for the HTTP proxy, if it needs one
-    key.pem, cert.pem  the site's key and certificate, if it has them (``certificates``)
-    ca.pem             the trusted certificate authority, if the invitation contained one
-    signing.key        signs updates in secure aggregation; created by ``fluffle site check``
-    secret.key         fixes the random numbers of trainings, and the noise of statistics
-    page.key           the secret in the next link of ``fluffle site page``
-    mapping.toml       the site's own names, codes and units (``schemas.metadata.column_mapping``)
-    audit.jsonl        what the site received and sent (``fluffle.site.audit_log``)
-    studies/           proposed studies, and the decisions (``fluffle.site.studies.store``)
-    clients/           the state that the site keeps between trainings, such as personal layers
-    federations/NAME/  the audit log, studies, state and models of each further federation
-
-An invitation is one JSON file from the organiser. An invitation with a password must be sent over
-a secure channel. If the invitation has no password, the site creates its own key.
+site.toml          name, broker, federation, task and data
+policy.toml        what runs may require (``fluffle.site.policy.rules``)
+password           the password of the site's user on the broker
+proxy-password     the password for the HTTP proxy, if it needs one
+key.pem, cert.pem  the site's key and certificate, if it has them (``certificates``)
+ca.pem             the trusted certificate authority, if the invitation contained one
+signing.key        signs updates in secure aggregation; created by ``fluffle site check``
+secret.key         fixes the random numbers of trainings, and the noise of statistics
+page.key           the secret in the next link of ``fluffle site page``
+mapping.toml       the site's own names, codes and units (``schemas.metadata.column_mapping``)
+audit.jsonl        what the site received and sent (``fluffle.site.audit_log``)
+studies/           proposed studies, and the decisions (``fluffle.site.studies.store``)
+clients/           the state that the site keeps between trainings, such as personal layers
+federations/NAME/  the audit log, studies, state and models of each further federation
 """
 
 from __future__ import annotations
 
 import hashlib
 import json
-import os
-import re
-from dataclasses import asdict, dataclass, fields, replace
-from importlib.resources import files
+from dataclasses import dataclass, fields, replace
 from pathlib import Path
 
 from fluffle.base.key_file import private_key
@@ -36,6 +30,8 @@ from fluffle.broker.topology import MAX_FEDERATIONS, Topology
 from fluffle.schemas import UserError
 from fluffle.schemas.secure_masks import require_cryptography
 from fluffle.site.setup.earlier import path_in
+from fluffle.site.setup.file_writing import render_template, write_file
+from fluffle.site.setup.invitation import Invitation
 
 SITE = "site.toml"
 POLICY = "policy.toml"
@@ -51,46 +47,6 @@ SIGNING_KEY = "signing.key"
 KEY = "key.pem"
 NEW_KEY = "key.pem.new"
 CERTIFICATE = "cert.pem"
-#: The type of every invitation file.
-KIND = "fluffle-invitation"
-
-
-@dataclass
-class Invitation:
-    """The file that an organiser sends to a new site, with what the site needs to connect."""
-
-    name: str
-    broker: str
-    federation: str
-    password: str
-    ca: str = ""
-    policy: str = ""
-    #: Whether the site creates a key and gets a certificate instead of a password.
-    certificate: bool = False
-
-    def write(self, path: Path) -> None:
-        """Write the file so that only you can read it."""
-        text = json.dumps({"kind": KIND, **asdict(self)}, indent=1) + "\n"
-        write_file(path, text, private=True)
-
-    @classmethod
-    def read(cls, path: Path) -> Invitation:
-        """Reads an invitation from a file."""
-        try:
-            with explain_os_errors(f"read {path}"):
-                found = json.loads(path.read_text(encoding="utf-8"))
-            if found.pop("kind") != KIND:
-                raise ValueError
-            made = cls(**found)
-        except (ValueError, KeyError, TypeError, AttributeError):
-            raise UserError(
-                f"{path} is not an invitation. `fluffle site invite` creates an invitation."
-            ) from None
-        if not re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9_-]{0,63}", str(made.name)):
-            raise UserError(
-                f"{path} is not a valid invitation: {str(made.name)[:64]!r} is not a valid name"
-            )
-        return made
 
 
 @dataclass
@@ -261,20 +217,3 @@ class SiteFolder:
             )
         with explain_os_errors(f"read the task {file}"):
             return hashlib.sha256(file.read_bytes()).hexdigest()
-
-
-def render_template(template: str, **values: str) -> str:
-    """Returns a file of ``fluffle/sites/templates``, with a value for each ``<name>`` in it."""
-    text = (files("fluffle.site.setup") / "templates" / template).read_text(encoding="utf-8")
-    return re.sub("<([a-z]+)>", lambda found: values[found[1]], text)
-
-
-def write_file(path: Path, text: str, private: bool = False) -> None:
-    """Write a file. If the file is ``private``, only you can read it."""
-    with explain_os_errors(f"write {path}"):
-        mode = 0o600 if private else 0o644
-        opened = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, mode)
-        with os.fdopen(opened, "w", encoding="utf-8") as file:
-            if private:  # the old file may have been readable by others
-                os.fchmod(file.fileno(), mode)
-            file.write(text)

@@ -15,7 +15,8 @@ from filelock import FileLock, Timeout
 
 from fluffle.base.errors import UserError
 from fluffle.base.output_files import explain_os_errors
-from fluffle.site.setup.folder import SiteFolder, write_file
+from fluffle.site.setup.file_writing import write_file
+from fluffle.site.setup.folder import SiteFolder
 
 _LOCK = ".lock"
 _PID = "pid"

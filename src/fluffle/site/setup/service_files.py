@@ -15,7 +15,8 @@ from collections.abc import Callable, Mapping
 
 from fluffle.base.errors import UserError, printable
 from fluffle.site.setup.container import DATA
-from fluffle.site.setup.folder import SiteFolder, render_template, write_file
+from fluffle.site.setup.file_writing import render_template, write_file
+from fluffle.site.setup.folder import SiteFolder
 
 
 def data_in(kind: str) -> str:

@@ -22,7 +22,7 @@ from fluffle.schemas.wire.protection import is_protection
 from fluffle.site.policy.description import describe_isolation, disclosure_lines
 from fluffle.site.policy.rules import SitePolicy
 from fluffle.site.setup.container import INSIDE
-from fluffle.site.setup.folder import render_template
+from fluffle.site.setup.file_writing import render_template
 from fluffle.site.studies.approved_usage import Usage
 from fluffle.site.studies.protection_text import may_send_variates, protection_lines
 from fluffle.site.studies.scope_text import ROLES, amount_lines, role_of, varied_lines

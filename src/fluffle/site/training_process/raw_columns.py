@@ -20,6 +20,7 @@ from fluffle.schemas.wire.field_types import MAX_METRIC
 from fluffle.site.training_process.protocol import RawColumn, RawColumns
 from fluffle.worker.data.alignment import description_of, encoded_table_of
 from fluffle.worker.data.declared_classes import columns_of, names_of
+from fluffle.worker.data.feature_encoding import Encoded, RawTable
 from fluffle.worker.data.file_cells import FileCells
 from fluffle.worker.data.nested_arrays import (
     are_continuous,
@@ -28,7 +29,6 @@ from fluffle.worker.data.nested_arrays import (
     labels_of,
     named_leaves,
 )
-from fluffle.worker.data.raw_table import Encoded, RawTable
 from fluffle.worker.data.reading_context import reading_context
 from fluffle.worker.tasks.registry import open_data, users_code
 from fluffle.worker.tasks.task import StreamedTask, Task, examples_of
