@@ -371,7 +371,7 @@ def _install(python: str, required: List[str], packages: Json, paths: Json) -> s
 
 
 def _count_gpus(python: str, fluffle: str) -> int:
-    file = os.path.join(fluffle, "fluffle", "worker", "engines", "gpus.py")
+    file = os.path.join(fluffle, "fluffle", "worker", "engines", "gpu_discovery.py")
     program = "import runpy, sys; print(len(runpy.run_path(sys.argv[1])['gpus']().visible))"
     return int(_answer(python, program, file) or 0)
 
