@@ -58,7 +58,7 @@ _ONE_BY_ONE = _Limits(1, 1)
 
 
 class UnusableMessage(Exception):
-    """A message that the aggregator cannot use. ``reason`` is one of ``reasons.REASONS``."""
+    """A message that the aggregator cannot use. ``reason`` is one of ``REASONS``."""
 
     def __init__(self, reason: str, detail: str = "") -> None:
         super().__init__(reason)

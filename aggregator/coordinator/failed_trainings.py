@@ -2,7 +2,7 @@
 both from a run that cannot continue.
 
 A training has *failed* here if it has reported an error, or if its update was rejected for a reason
-in ``reasons.OF_THE_TRAINING``.
+in ``OF_THE_TRAINING``.
 """
 
 from __future__ import annotations

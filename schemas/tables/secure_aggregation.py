@@ -73,7 +73,7 @@ def scale_of(table: SecureTable, quorum: int) -> float:
 
     The condition is max_weight * (1 + quorum * ceil(s * max_value)) <= ``CAPACITY``. A buffer has
     at most as many updates as its quorum. The term 1 stands for the small random number, below
-    max_weight, that the helper adds to each value (``masking.blur``).
+    max_weight, that the helper adds to each value (``mask_sum_noise``).
     """
     most = (CAPACITY - table.max_weight) // (quorum * table.max_weight)
     scale = 2.0 ** math.floor(math.log2(max(most, 1) / table.max_value))

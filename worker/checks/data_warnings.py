@@ -323,7 +323,7 @@ def _inspect_layers(task: Task, model: keras.Model, x: NDArray[Any]) -> None:
     takes_other = getattr(loss, "from_logits", False) or not keras_function_name(loss).endswith(
         "crossentropy"
     )
-    if takes_other or hasattr(last_layer(model), "activation"):  # ``advise`` looks at activations
+    if takes_other or hasattr(last_layer(model), "activation"):  # see ``warn_about_model``
         return
     outputs = model(given)
     if hasattr(outputs, "shape"):

@@ -55,7 +55,7 @@ class Description:
     table: RawTable | None = None
     checksum: int | None = None
     format: TableFormat | None = None
-    #: By column of the table. ``summaries.py`` computes them for those who compare values.
+    #: By column of the table. ``column_summaries.py`` computes them for those who compare values.
     summaries: Mapping[str, ColumnSummary] = field(default_factory=dict)
     targets: tuple[str, ...] = ()
     targets_are_listed: bool = False
@@ -63,7 +63,7 @@ class Description:
     classes: tuple[str, ...] | None = None
     missing: tuple[tuple[str, int], ...] = ()
     clients: tuple[str, ...] = ()
-    #: With ``shared_groups=False``, these are the names of ``groups.within_clients``.
+    #: With ``shared_groups=False``, these are the names of ``groups.qualify_groups``.
     groups: NDArray[Any] | None = None
     division: Division = field(default_factory=Division)
     files: FileCells | None = None

@@ -91,7 +91,7 @@ class ModelTrainer(ABC):
 
     def adopt(self, plan: Plan) -> None:
         """Continue with another plan, for which the same compiled code works
-        (``engines.reuse``).
+        (``engines.trainer_reuse``).
         """
         self.plan = plan
         self.task = load_task(plan)

@@ -216,7 +216,9 @@ def epsilons(ledger: LedgerReader) -> list[tuple[int, float]]:
 
 
 def _multipliers(ledger: LedgerReader, z: float) -> list[float]:
-    """Returns the same as ``distributed.multipliers``, for noise that the aggregator has added."""
+    """Returns the same as ``distributed_privacy.multipliers``, for noise that the aggregator has
+    added.
+    """
     sensitivity = Sensitivity(_column(ledger.meta))
     largest: dict[int, float] = {}
     for version, client, times in ledger.query(

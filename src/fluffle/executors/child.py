@@ -1,4 +1,4 @@
-"""The program of a process that ``Processes`` has started."""
+"""The program of a process that ``ProcessExecutor`` has started."""
 
 from __future__ import annotations
 

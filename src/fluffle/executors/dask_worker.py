@@ -14,7 +14,8 @@ from fluffle.executors.pickling import call_and_pack, receive, unpack
 
 #: What all machines must have in common, because pickles depend on it.
 RELEASE = f"Fluffle {version('fluffle')} on Python {sys.version_info[0]}.{sys.version_info[1]}"
-#: All calls run in this thread, as in a process of ``Processes``, however many threads Dask has.
+#: All calls run in this thread, as in a process of ``ProcessExecutor``, however many threads Dask
+#: has.
 _THREAD = ThreadPoolExecutor(1, "fluffle")
 #: The name of the executor for which this process is set up.
 _serves: bytes | None = None

@@ -161,7 +161,7 @@ class RunData:
     evaluations: EvaluationArrays
     updates: UpdateArrays
     dropouts: int
-    #: The traffic of all clients, by what became of their messages (``sums.traffic``).
+    #: The traffic of all clients, by what became of their messages (``totals.traffic``).
     traffic: dict[str, totals.Traffic]
     #: The number of rejected messages, and of failed trainings, for each reason.
     rejected: Counter[str]

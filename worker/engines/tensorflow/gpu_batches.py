@@ -103,7 +103,7 @@ class _Column:
 
     def __init__(self, column: Tensor, gpu: Gpu) -> None:
         self._dtype = column.dtype
-        #: The shape of the whole array. With it, ``structure.mapped`` sees a column as an array.
+        #: The shape of the whole array. With it, ``map_structure`` sees a column as an array.
         self.shape = column.shape
         self._width = math.prod(column.shape[1:])
         with tf.device(HOST):

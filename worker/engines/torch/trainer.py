@@ -427,7 +427,7 @@ class TorchTrainer(ModelTrainer):
 
     @explain_gpu_errors()
     def confusion(self, weights: Tensors) -> NDArray[np.int64] | None:
-        """Returns the confusion matrix of a version, as ``confusion.confusion`` does."""
+        """Returns the confusion matrix of a version, as ``confusion_matrix.confusion`` does."""
         true, predicted = [], []
         with on_one_core(), temporary_seed(self.plan.seed), torch.no_grad():
             probe = self.prepared("test", training=False)

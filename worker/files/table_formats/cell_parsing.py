@@ -175,7 +175,7 @@ def category(cell: str) -> str:
     """Returns a cell as the name of a category. pandas writes 1 as 1.0 if a column has gaps.
 
     Runs store this name, so 01 stays, and so does 1.000, which may be a thousand. To compare such
-    names, ``spellings.alike`` leaves out more.
+    names, ``spelling_key`` leaves out more.
     """
     return re.sub(r"^(-?\d+)[.,]00?$", r"\1", normalise_text(cell.rstrip("\0")))
 

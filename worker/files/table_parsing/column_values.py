@@ -133,7 +133,9 @@ class ColumnReader:
                 )
 
     def _category(self, cell: str) -> str:
-        """As ``cells.category``, and a decimal comma becomes a point unless the user lists it."""
+        """As ``cell_parsing.category``, and a decimal comma becomes a point unless the user lists
+        it.
+        """
         word = cell_parsing.category(cell)
         listed = self._table.rules[self._place].column.categories or ()
         if _WITH_COMMA.fullmatch(word) and word not in listed and self._table.has_decimal_comma:

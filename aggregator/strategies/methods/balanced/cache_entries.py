@@ -6,7 +6,7 @@ server/gone/<entry>   a site that has left the run, until the next version forge
 
 The ledger keeps the deltas in its cache files, and records when a site has left. Time is measured
 in versions. So a replay gives the same bytes, whoever has joined or left. Large deltas are
-not in memory, so code that reads them calls ``mapped.have_read``.
+not in memory, so code that reads them calls ``release_pages``.
 """
 
 from __future__ import annotations

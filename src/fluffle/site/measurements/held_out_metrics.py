@@ -35,7 +35,7 @@ class HeldOut(NamedTuple):
     examples: int
     #: None unless the policy shares them.
     auc_bins: AucBins | None = None
-    #: Why these results do not count (``overlap.py``), or "".
+    #: Why these results do not count (``train_test_overlap.py``), or "".
     overlap: str = ""
 
     def __str__(self) -> str:
