@@ -28,7 +28,7 @@ DATA = (
     "fluffle/monitor/live/page.html",
     "fluffle/monitor/live/page.js",
     "fluffle/py.typed",
-    "fluffle/results/report/page.html.j2",
+    "fluffle/report/page.html.j2",
     "fluffle/experiments/mnist.toml",
     "fluffle/site/setup/templates/site.service",
     "fluffle/start/keras/README.md",

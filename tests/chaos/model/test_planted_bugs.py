@@ -106,7 +106,7 @@ def names_the_state_that_was_asked_for_last(patch: pytest.MonkeyPatch) -> None:
         return turn
 
     patch.setattr(Turns, "_open", planted)
-    patch.setattr(Turns, "superseded", lambda self, update: False)
+    patch.setattr(Turns, "is_superseded", lambda self, update: False)
 
 
 def sends_an_update_before_its_state_is_kept(patch: pytest.MonkeyPatch) -> None:

@@ -2,7 +2,7 @@
 
 Each kind of service runs ``fluffle site join --stay`` on the site's folder. The service can read
 the data, but not change them. It logs to the usual place for its kind of service. The templates are
-in ``fluffle/sites/templates``.
+in ``templates/``.
 """
 
 from __future__ import annotations
