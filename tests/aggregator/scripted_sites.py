@@ -35,7 +35,8 @@ class SiteFederation(Federation):
         tables["experiment"] = {"versions": 100, **tables.get("experiment", {})}
         participation = {"residents": list(sites), "identity": identity, "mode": mode}
         participation |= tables.pop("participation", {})
-        super().__init__(folder, task={"clients": 0}, participation=participation, **tables)
+        tables["task"] = {"clients": 0, **tables.get("task", {})}
+        super().__init__(folder, participation=participation, **tables)
 
     def start(self) -> None:
         self.port = self.broker.aggregator()

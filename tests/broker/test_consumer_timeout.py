@@ -12,6 +12,7 @@ from fluffle.broker.admin.consumer_timeout import (
     required_timeout_s,
     timeout_setting_ms,
     timeout_warning,
+    warn_if_too_short,
 )
 from fluffle.broker.rabbitmq.broker import RabbitMQBroker
 from fluffle.schemas import Experiment
@@ -52,6 +53,17 @@ def test_what_outlasts_a_server_is_said(
         assert int(timeout_setting_ms(required_timeout_s(experiment))) > 1000 * required_timeout_s(
             experiment
         )
+
+
+def test_the_log_names_the_server_that_a_run_would_outlast(
+    rabbitmq: Node, federation: str, said: list[str]
+) -> None:
+    with closing(RabbitMQBroker(rabbitmq.url, federation).aggregator()) as port:
+        assert port.lead(20)
+        for hold_s in (60.0, 3600.0):
+            warn_if_too_short(Experiment.model_validate({"aggregation": {"hold_s": hold_s}}), port)
+        (line,) = (line for line in said if "consumer_timeout" in line)
+        assert f"hold_s is 3600 s, but by default RabbitMQ {port.server_version} waits" in line
 
 
 @pytest.mark.slow

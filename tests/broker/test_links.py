@@ -14,8 +14,9 @@ from fluffle.aggregator.run_context import RunContext
 from fluffle.aggregator.service import AggregatorService
 from fluffle.base.sizes import MIB
 from fluffle.broker import Envelope, MessageTooLarge
-from fluffle.broker.parts import OFFSET
+from fluffle.broker.parts import NAME, OFFSET, PLACE
 from fluffle.broker.rabbitmq.broker import RabbitMQBroker
+from fluffle.broker.rabbitmq.transfers.slow_downloads import POSITION
 from fluffle.broker.topology import Topology
 from fluffle.schemas import Assignment, Experiment, GlobalModel, Plan, RunStamp, tensors_sha256
 from fluffle.schemas.messages import model_order
@@ -235,6 +236,16 @@ def short_stream(monkeypatch):
     short = property(lambda names: names._stream("model-parts", names.assign, 48 * MIB, 2 * MIB))
     monkeypatch.setattr(Topology, "model_parts", short)
     monkeypatch.setattr("fluffle.broker.rabbitmq.transfers.model_receiver._POSITION_S", 0.0)
+
+
+def test_the_leader_forgets_a_download_that_has_ended(leader):
+    downloads = leader._models.slow_downloads
+    leader.publish_model(version(1))
+    (parts,) = (model.parts for model in downloads._models.values())
+    for number, (received, wanted) in enumerate([(1, [parts.name]), (parts.size, [])], 2):
+        downloads.hear(Envelope(b"", POSITION, "far", {NAME: parts.name, PLACE: received}))
+        leader.publish_model(version(number))
+        assert [*downloads._wanted] == wanted
 
 
 @pytest.mark.slow

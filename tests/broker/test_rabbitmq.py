@@ -377,3 +377,9 @@ def test_a_leader_misses_nothing_of_what_it_is_about_to_declare(rabbit, ports, m
     # Then nobody waits for "an aggregator"
     threading.Event().wait(A_WHILE_S)
     assert rabbit.status == []
+
+
+def test_a_wait_for_an_absent_helper_ends_without_masks(rabbit, ports) -> None:
+    leader = ports.leader(rabbit.broker)
+    leader.ask_helper(Envelope(b"request"))
+    assert leader.receive_masks(0.05) is None

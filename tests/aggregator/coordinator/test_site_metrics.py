@@ -19,6 +19,7 @@ from fluffle.run_object import Run
 from fluffle.schemas import Evaluation
 from fluffle.schemas.study.proposals import REJECTED, WITHDRAWN
 from fluffle.schemas.wire.auc_bins import AucBins
+from fluffle.schemas.wire.headers import NO_EVALUATIONS
 from tests.aggregator.scripted_sites import SiteFederation
 
 
@@ -230,3 +231,16 @@ def test_no_mean_waits_for_a_site_that_has_not_decided(tmp_path: Path) -> None:
         measure(run, a=accuracy)
         run.train("a")
     assert best(run) == 1
+
+
+@pytest.mark.parametrize("is_used_up", [False, True])
+def test_the_end_does_not_wait_for_a_site_whose_evaluations_are_used_up(
+    tmp_path: Path, said: list[str], is_used_up: bool
+) -> None:
+    run = sites(tmp_path, experiment={"versions": 2}, evaluation={"every_updates": 0})
+    measure(run, a=0.5, b=0.5)
+    for _ in range(2):
+        run.train("b", **({NO_EVALUATIONS: 1} if is_used_up else {}))
+    measure(run, a=0.6)
+    assert run.service.outcome == ("finished" if is_used_up else None)
+    assert sum("b measures no further version" in line for line in said) == is_used_up

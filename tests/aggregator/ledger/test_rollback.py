@@ -9,7 +9,12 @@ import pytest
 from typer.testing import CliRunner
 
 from fluffle.aggregator.ledger import rollback_versions
-from fluffle.aggregator.ledger.rollback import first_weights, kept_versions
+from fluffle.aggregator.ledger.rollback import (
+    first_columns,
+    first_weights,
+    kept_versions,
+    prepare_rollback,
+)
 from fluffle.aggregator.ledger.rollback_versions import log_spaced_versions
 from fluffle.aggregator.ledger.view import open_ledger
 from fluffle.aggregator.run_context import RunContext
@@ -59,6 +64,23 @@ def test_distances_grow_and_a_deleted_version_is_never_needed_again() -> None:
 
 def test_a_run_with_sites_keeps_older_versions_and_the_one_before_a_site_joined(old: Path) -> None:
     assert kept(old) == [0, 13, 16, 32, 36, 38, 39, 40]
+
+
+def test_a_rollback_keeps_the_scales_that_its_weights_expect(tmp_path: Path) -> None:
+    columns = [
+        {"name": "age", "range": [0, 120], "standardize": [54.0, 9.0]},
+        {"name": "ill", "categories": ["no", "yes"], "role": "target"},
+    ]
+    run = SiteFederation(tmp_path / "old", ["north"], task={"columns": columns})
+    run.die()
+    new = tmp_path / "new"
+    assert first_columns(new) == ()
+    with open_ledger(tmp_path / "old") as ledger:
+        prepare_rollback(ledger, 0, [], new)
+    assert first_columns(new) == run.experiment.task.columns
+    (new / "rollback/columns.json").write_text("[")
+    with pytest.raises(UserError, match=r"columns\.json is damaged"):
+        first_columns(new)
 
 
 def test_a_run_without_sites_keeps_older_versions_only_on_request(tmp_path: Path) -> None:
