@@ -14,7 +14,7 @@ from fluffle.aggregator.run_context import RunContext
 from fluffle.aggregator.service import AggregatorService
 from fluffle.base.sizes import MIB
 from fluffle.broker import Envelope, MessageTooLarge
-from fluffle.broker.parts import NAME, OFFSET, PLACE
+from fluffle.broker.parts import NAME, OFFSET, PLACE, Parts, notice_of
 from fluffle.broker.rabbitmq.broker import RabbitMQBroker
 from fluffle.broker.rabbitmq.transfers.slow_downloads import POSITION
 from fluffle.broker.topology import Topology
@@ -378,3 +378,23 @@ def test_a_secure_run_is_refused_if_the_helpers_answer_would_not_fit(fragile, fe
     leader = ports.leader(RabbitMQBroker(fragile.url, federation))
     with pytest.raises(MessageTooLarge, match="increase max_message_size"):
         leader.publish_model(version(1, plan=MASKED))
+
+
+def test_parts_and_a_notice_that_are_sent_again_give_no_second_update(leader, far, rabbit, until):
+    update = update_of(SIZE)
+    parts = Parts.anew(update.size)
+    notice = notice_of(update, parts.headers())
+    publisher, names = far._publisher, rabbit.topology
+    publisher.stream(names.parts.route, parts.cut(update))
+    publisher.publish(names.updates.route, [notice])
+    received = leader.receive(PATIENCE_S)
+    # When the parts come again before the ack, and the notice after it
+    count = len(received.receipt.parts)
+    publisher.stream(names.parts.route, parts.cut(update))
+    until(lambda: leader.receive(0.0) is None and len(received.receipt.parts) == 2 * count)
+    assert received.envelope.sha256() == update.sha256()
+    leader.ack([received])
+    publisher.publish(names.updates.route, [notice])
+    # Then the next message is another update
+    far.submit(following := update_of(16))
+    assert leader.receive(PATIENCE_S).envelope.sha256() == following.sha256()

@@ -6,7 +6,8 @@ import pytest
 
 from fluffle.base.sizes import MIB
 from fluffle.broker.admin.permissions import aggregator_rights, site_rights
-from fluffle.broker.admin.probe import probe
+from fluffle.broker.admin.probe import MAX_MESSAGE_BYTES, probe
+from fluffle.broker.admin.session import open_session
 from fluffle.broker.errors import AccessRefused, BrokerUnreachable
 from fluffle.broker.rabbitmq.broker import RabbitMQBroker
 from fluffle.broker.topology import Topology
@@ -160,3 +161,18 @@ def test_releases_that_refuse_workers_are_named() -> None:
     assert "RabbitMQ 4.3.0 refuses workers" in refuses_workers("4.3.0")
     assert "RabbitMQ 4.2.6 refuses workers" in refuses_workers("4.2.6")
     assert refuses_workers("4.3.1") == refuses_workers("4.2.5") == refuses_workers("3.10.8") == ""
+
+
+def test_a_size_that_no_server_takes_is_refused(rabbitmq: Node, federation: str) -> None:
+    assert probe(rabbitmq.url, federation, MAX_MESSAGE_BYTES + 1).takes_asked is False
+
+
+def test_a_connection_that_breaks_after_the_login_is_named(proxy, federation: str) -> None:
+    def ask_after_reset() -> None:
+        with open_session(proxy.url, Topology(federation), "doctor", login_s=60) as session:
+            proxy.reset()
+            while True:  # the relay's own thread ends the connection
+                session.ask(lambda channel: channel.basic_qos(prefetch_count=1))
+
+    with pytest.raises(BrokerUnreachable, match=r"the connection to RabbitMQ at .* broke"):
+        ask_after_reset()
