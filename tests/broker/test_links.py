@@ -14,14 +14,16 @@ from fluffle.aggregator.run_context import RunContext
 from fluffle.aggregator.service import AggregatorService
 from fluffle.base.sizes import MIB
 from fluffle.broker import Envelope, MessageTooLarge
-from fluffle.broker.parts import NAME, OFFSET, PLACE, Parts, notice_of
+from fluffle.broker.parts import NAME, OFFSET, PLACE, Parts, is_large, notice_of
 from fluffle.broker.rabbitmq.broker import RabbitMQBroker
 from fluffle.broker.rabbitmq.transfers.slow_downloads import POSITION
 from fluffle.broker.topology import Topology
+from fluffle.broker.transport import WHOLE
 from fluffle.schemas import Assignment, Experiment, GlobalModel, Plan, RunStamp, tensors_sha256
 from fluffle.schemas.messages import model_order
 from fluffle.schemas.tables.secure_aggregation import SecurePlan
 from fluffle.schemas.weights.rounded_model import as_received
+from fluffle.site.audit_log import AuditLog
 from fluffle.site.gate.gate import Gate
 from fluffle.site.service.service import SiteService
 from fluffle.worker.services.evaluator import EvaluatorService
@@ -398,3 +400,22 @@ def test_parts_and_a_notice_that_are_sent_again_give_no_second_update(leader, fa
     # Then the next message is another update
     far.submit(following := update_of(16))
     assert leader.receive(PATIENCE_S).envelope.sha256() == following.sha256()
+
+
+@pytest.mark.slow
+def test_a_model_that_the_server_refuses_whole_travels_in_parts(fragile, federation, ports):
+    model = Envelope.of(version(1).content, {WHOLE: 1})
+    assert not is_large(model)
+    broker = RabbitMQBroker(fragile.url, federation)
+    ports.leader(broker).publish_model(model)
+    assert ports.worker(broker).wait_model(None, PATIENCE_S).sha256() == model.sha256()
+
+
+def test_a_model_that_is_downloaded_twice_is_audited_once(far, announce, tmp_path):
+    announce(version(1))
+    with closing(AuditLog(tmp_path / "audit.jsonl")) as audit:
+        gate = Gate(far, audit=audit)
+        first = gate.wait_model(None, PATIENCE_S)
+        far.drop_download()
+        assert gate.wait_model(None, PATIENCE_S).sha256() == first.sha256()
+        assert [entry["what"] for entry in audit.entries()].count("received") == 1
