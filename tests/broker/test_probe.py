@@ -6,12 +6,13 @@ import pytest
 
 from fluffle.base.sizes import MIB
 from fluffle.broker.admin.permissions import aggregator_rights, site_rights
-from fluffle.broker.admin.probe import MAX_MESSAGE_BYTES, probe
+from fluffle.broker.admin.probe import probe
 from fluffle.broker.admin.session import open_session
 from fluffle.broker.errors import AccessRefused, BrokerUnreachable
 from fluffle.broker.rabbitmq.broker import RabbitMQBroker
 from fluffle.broker.topology import Topology
 from fluffle.doctor.rabbitmq import find_broker, refuses_workers
+from fluffle.schemas.codec import MAX_MESSAGE_BYTES
 from tests.node import Node
 from tests.urls import as_user as with_user
 from tests.urls import user_of

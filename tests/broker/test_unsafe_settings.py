@@ -68,13 +68,10 @@ def seen(node: Node, *expected: str, federation: str = "fluffle") -> list[str]:
 
 
 @pytest.mark.slow
-def test_feature_flags_that_are_off_are_named_and_nothing_else(node: Node) -> None:
+def test_feature_flags_that_are_off_are_named_and_nothing_else(node: Node, until) -> None:
     # For some seconds, the API still shows the policy or the alarm of an earlier test.
-    until = time.monotonic() + 60
-    while len(found := seen(node, "feature flags")) > 1:
-        assert time.monotonic() < until, found
-        time.sleep(0.2)
-    (line,) = found
+    until(lambda: len(seen(node, "feature flags")) == 1)
+    (line,) = seen(node, "feature flags")
     assert line.startswith("these feature flags are off: ")
     off = line.removeprefix("these feature flags are off: ").partition(". ")[0].split(", ")
     listed = node.ctl("list_feature_flags", "name", "state", "--no-table-headers").splitlines()
