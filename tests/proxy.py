@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import math
-import re
 import socket
 import struct
 import threading
@@ -17,8 +16,6 @@ from tests.urls import at_port, together
 
 _CHUNK = 65536
 _RESET_ON_CLOSE = struct.pack("ii", 1, 0)
-#: A frame of AMQP with the method basic.ack.
-_CONFIRM = re.compile(rb"\x01..\0\0\0\x0d\0\x3c\0\x50.{9}\xce", re.DOTALL)
 
 
 @dataclass(eq=False)
@@ -44,8 +41,8 @@ class Proxy:
         self.down = self.up = self.resets = 0
         self._resets_at: tuple[list[int], list[int]] = ([], [])
         self._holds_at = math.inf
-        #: While this returns True, the broker's confirms are lost, and all else passes.
-        self.drops_confirms: Callable[[], bool] = lambda: False
+        #: Gets bytes from the broker and their connection, and returns what the client receives.
+        self.rewrite: Callable[[bytes, object], bytes] = lambda data, _: data
         self._pairs: set[_Pair] = set()
         self._listener = socket.create_server(("127.0.0.1", 0))
         self.port: int = self._listener.getsockname()[1]
@@ -182,8 +179,8 @@ class Proxy:
                     await asyncio.sleep(pause_s)
                 if sink is pair.ours and self.down + len(data) > self._holds_at:
                     pair.deaf.add(sink)
-                if sink is pair.ours and self.drops_confirms():
-                    data = _CONFIRM.sub(b"", data)
+                if sink is pair.ours:
+                    data = self.rewrite(data, pair)
                 if sink not in pair.deaf:
                     sink.write(data)
                     self._count(pair, sink, len(data))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import re
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -19,6 +20,10 @@ pytestmark = pytest.mark.rabbitmq
 PATIENCE_S = 20.0
 STARTED = 1_795_410_451_550
 A_WHILE_S = 0.4
+#: A frame of AMQP with basic.ack, before and after the method's number.
+CONFIRM = re.compile(rb"(\x01..\0\0\0\x0d\0\x3c\0)\x50(.{9}\xce)", re.DOTALL)
+#: The end of a frame with channel.close-ok.
+CHANNEL_CLOSED = b"\0\0\0\x04\0\x14\0\x29\xce"
 
 
 def receive(port, count):
@@ -470,6 +475,29 @@ def test_a_slow_network_keeps_nobody_from_leading(rabbit, proxy, ports, model):
 
 
 @pytest.mark.slow
+def test_an_update_that_one_channel_always_refuses_is_sent_on_another(
+    rabbit, proxy, ports, update, monkeypatch, said, until
+):
+    # Given a channel that answers with basic.nack, as on a cluster of 3.x after a node's death
+    refusing = set()
+
+    def refuse(data, connection):
+        if CONFIRM.search(data):
+            refusing.add(connection)
+        if CHANNEL_CLOSED in data and connection in refusing:
+            proxy.rewrite = lambda data, _: data
+        return CONFIRM.sub(lambda frame: frame[1] + b"\x78" + frame[2], data)
+
+    ports.leader(rabbit.broker)
+    worker = ports.worker(RabbitMQBroker(proxy.url, rabbit.topology.federation))
+    monkeypatch.setattr("fluffle.broker.rabbitmq.amqp.publisher.SILENT_S", 0.5)
+    proxy.rewrite = refuse
+    # When the worker sends an update, then it does not wait for ever
+    worker.submit(update("u"))
+    until(lambda: any("the queue accepts messages again" in line for line in said))
+
+
+@pytest.mark.slow
 def test_a_model_whose_confirm_is_lost_is_sent_again(
     rabbit, proxy, ports, model, monkeypatch, said
 ):
@@ -478,7 +506,9 @@ def test_a_model_whose_confirm_is_lost_is_sent_again(
     leader.publish_model(model(1))
     assert not [line for line in said if "has not confirmed" in line]
     monkeypatch.setattr("fluffle.broker.rabbitmq.amqp.publisher.SILENT_S", 0.5)
-    proxy.drops_confirms = lambda: not any("has not confirmed" in line for line in said)
+    proxy.rewrite = lambda data, _: (
+        data if any("has not confirmed" in line for line in said) else CONFIRM.sub(b"", data)
+    )
     # When the leader publishes a model, then it does not wait for ever
     leader.publish_model(model(2))
     assert leader.latest_model(30).headers["version"] == 2

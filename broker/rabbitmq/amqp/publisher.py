@@ -115,6 +115,7 @@ class Publisher(RobustChannel):
         self._refusals = Backoff(first=0.1, most=5.0)
         #: Messages that a full queue has refused, and that no queue has accepted since then.
         self._refused_ones: set[_Outgoing] = set()
+        self._refused_since = 0.0
         #: Whether the last messages found no queue.
         self._astray = False
         self._routes_for_parts: set[Route] = set()
@@ -441,8 +442,15 @@ class Publisher(RobustChannel):
             self._retry(rerouted)
         if not again:
             return
+        now = time.monotonic()
         if not self._refused_ones:
+            self._refused_since = now
             self.link.warn("a queue on the broker is full; waiting until it accepts messages again")
+        elif now - self._refused_since > SILENT_S and not self._sent:
+            # On 3.x, a channel whose first message met a queue's dead leader never looks for the
+            # new leader, and refuses all messages to this queue.
+            self._refused_since = now
+            self.restart()
         self._refused_ones.update(again)
         self.link.later(self._refusals.next(), lambda: self._retry(again))
 
