@@ -1,6 +1,6 @@
 """Fine-tune a KerasHub text classifier. With LoRA adapters, a client sends 1.7 MB, not 90 MB.
 
-pip install keras-hub 'keras<3.16'
+pip install keras-hub 'keras<3.16' safetensors
 python examples/kerashub_reviews.py
 """
 
