@@ -12,7 +12,7 @@ import json
 import re
 from typing import ClassVar, Literal
 
-from pydantic import Field, FiniteFloat, JsonValue
+from pydantic import ConfigDict, Field, FiniteFloat, JsonValue
 
 from fluffle.schemas.plan import Plan
 from fluffle.schemas.study.letters import Letter
@@ -47,6 +47,8 @@ def is_on_purpose(refusal: str) -> bool:
 class Request(Letter):
     """Asks sites for the figures of one subject, on the data of a plan's task."""
 
+    # Before 2.10, pydantic warns of every field whose name begins with "model_".
+    model_config = ConfigDict(protected_namespaces=())
     kind: ClassVar[str] = "request"
 
     subject: Name
