@@ -15,7 +15,10 @@ from fluffle.worker.checks.data_warnings import warn_without_model
 from fluffle.worker.checks.labels import shift_advice
 from fluffle.worker.data import batched_sources, pairing
 
-MAKERS = [fl.keras_task, pytest.param(fl.torch_task, marks=pytest.mark.extras)]
+MAKERS = [
+    pytest.param(fl.keras_task, marks=pytest.mark.tensorflow),
+    pytest.param(fl.torch_task, marks=pytest.mark.extras),
+]
 FRAMES = {
     "shuffled alike": lambda x, y: (x[::-1], y[::-1]),
     "other index": lambda x, y: (x, y.set_axis(y.index + 1)),
