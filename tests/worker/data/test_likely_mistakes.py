@@ -15,10 +15,9 @@ from fluffle.worker.checks.data_warnings import warn_without_model
 from fluffle.worker.checks.labels import shift_advice
 from fluffle.worker.data import batched_sources, pairing
 
-MAKERS = [
-    pytest.param(fl.keras_task, marks=pytest.mark.tensorflow),
-    pytest.param(fl.torch_task, marks=pytest.mark.extras),
-]
+KERAS = pytest.param(fl.keras_task, marks=pytest.mark.tensorflow)
+TORCH = pytest.param(fl.torch_task, marks=pytest.mark.extras)
+MAKERS = [fl.keras_task, TORCH]
 FRAMES = {
     "shuffled alike": lambda x, y: (x[::-1], y[::-1]),
     "other index": lambda x, y: (x, y.set_axis(y.index + 1)),
@@ -43,7 +42,7 @@ def task_of(make, train, test):
     return make(list, train, test)(2, PartitionTable(kind="iid"), 0)
 
 
-@pytest.mark.parametrize("make", MAKERS)
+@pytest.mark.parametrize("make", [KERAS, TORCH])
 @pytest.mark.parametrize("join", [lambda each: each["b"], dict, fl.ClientData.of])
 @pytest.mark.parametrize("case", FRAMES)
 def test_pairs_of_data_frames(make, join, case, said):
