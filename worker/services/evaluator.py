@@ -103,6 +103,7 @@ class EvaluatorService(Service):
         stay: bool = False,
         beside_aggregator: bool = False,
         run_id: str = "",
+        first_epoch: int = 0,
         states: ClientStates | None = None,
         on_evaluation: Callable[[Evaluation], None] = lambda evaluation: None,
         make_trainer: Callable[[Plan], LocalTrainer] = make_trainer,
@@ -110,6 +111,8 @@ class EvaluatorService(Service):
         """stay: wait for the next run when a run ends.
         beside_aggregator: whether both write into one log, which already shows the run's progress.
         run_id: the only run to evaluate. Empty: any run.
+        first_epoch: ignore earlier leaders. The broker keeps their last model, which may name other
+        code or settings.
         states: where to look first, for an ``ArrayTask`` that evaluates with the clients' states.
         on_evaluation: called with every evaluation that was sent.
         """
@@ -118,6 +121,7 @@ class EvaluatorService(Service):
         self._stay = stay
         self._log_presence = _log.debug if beside_aggregator else _log.info
         self._run_id = run_id
+        self._first_epoch = first_epoch
         self._states = StateTransfer(port, states or ClientStates(), evaluator_id)
         self._on_evaluation = on_evaluation
         self._shutdown = Shutdown(port, "evaluation")
@@ -129,7 +133,7 @@ class EvaluatorService(Service):
         cadence = EvaluationSchedule()
         for received, _ in filter(None, iter_models(self._port, self._id, self._shutdown.told)):
             model = received.model
-            if self._run_id not in ("", model.run.run_id):
+            if self._run_id not in ("", model.run.run_id) or model.run.epoch < self._first_epoch:
                 continue
             if model.asks_for_weights:
                 self._initialise(model)

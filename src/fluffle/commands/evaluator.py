@@ -21,6 +21,7 @@ def evaluator(
     parent: options.Parent = 0,
     run: options.OnlyRun = "",
     state: Path | None = None,
+    first_epoch: options.FirstEpoch = 0,
 ) -> None:
     """Measure versions of the global model on held-out examples.
 
@@ -62,6 +63,7 @@ def evaluator(
             name,
             stay=stay,
             run_id=run,
+            first_epoch=first_epoch,
             states=ClientStates(state or state_folder(), memory_bytes=0),
             on_evaluation=measured.on_evaluation,
         )

@@ -116,6 +116,7 @@ Parent = Annotated[int, typer.Option(hidden=True, help="End when the process wit
 OnlyRun = Annotated[
     str, typer.Option("--run", hidden=True, help="Work only for the run with this id.")
 ]
+FirstEpoch = Annotated[int, typer.Option(hidden=True, help="Ignore leaders before this epoch.")]
 Names = Annotated[list[str] | None, typer.Option("--name")]
 
 #: Flag -> its help. The environment variable of a flag is FLUFFLE_ plus the flag's name.

@@ -37,10 +37,10 @@ class HostWorkers:
         self._hosts = hosts
         self._evaluator = evaluator
 
-    def start(self, run_id: str) -> None:
+    def start(self, run_id: str, epoch: int = 0) -> None:
         """Let the hosts take turns, and start the evaluator."""
         self._hosts.start()
-        self._evaluator.start(run_id)
+        self._evaluator.start(run_id, epoch)
 
     def check(self) -> None:
         """Raises: UserError if no host can train, or the error that ended the evaluator."""

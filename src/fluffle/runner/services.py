@@ -219,7 +219,7 @@ def _drive(
                 display.show(service)
                 thread.join(_LEADS_SOON_S)
             if group is not None and service.coordinator is not None:
-                group.start(service.coordinator.run.run_id)
+                group.start(service.coordinator.run.run_id, service.coordinator.run.epoch)
             while thread.is_alive():
                 display.show(service)
                 thread.join(_REFRESH_S)

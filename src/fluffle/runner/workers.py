@@ -48,8 +48,8 @@ class WorkerThreads:
         self._errors: list[BaseException] = []
         self._ports: list[WorkerPort] = []
 
-    def start(self, run_id: str) -> None:
-        """Start the worker, and the evaluator for this run."""
+    def start(self, run_id: str, epoch: int = 0) -> None:
+        """Start the worker, and the evaluator for this run from this epoch on."""
         if self._slots:
             self._start_worker()
         if self._evaluates:
@@ -59,6 +59,7 @@ class WorkerThreads:
                 port,
                 "evaluator",
                 run_id=run_id,
+                first_epoch=epoch,
                 states=self._states,
                 beside_aggregator=True,
                 make_trainer=self._processes.evaluators_trainer,
@@ -129,10 +130,10 @@ class WorkerProcesses:
         self._logs = run.folder / "logs"
         self._processes: dict[str, Process] = {}
 
-    def start(self, run_id: str) -> None:
-        """Start the processes. The evaluator ignores other runs' models on the broker."""
+    def start(self, run_id: str, epoch: int = 0) -> None:
+        """Start the processes. The evaluator ignores models of other runs and earlier epochs."""
         if "evaluator" in self._commands:
-            self._commands["evaluator"] += ["--run", run_id]
+            self._commands["evaluator"] += ["--run", run_id, "--first-epoch", str(epoch)]
         self._logs.mkdir(parents=True, exist_ok=True)
         # Other users can read command lines, and the URL may contain a password.
         environment = {FOLDER: self._code, "FLUFFLE_BROKER": self._url, ENGINE: self._engine}
@@ -143,7 +144,7 @@ class WorkerProcesses:
                 "fluffle", words, self._logs / f"{name}.log", environment
             )
         if self._beside is not None:
-            self._beside.start(run_id)
+            self._beside.start(run_id, epoch)
 
     def check(self) -> None:
         """Raises: UserError if a process has failed."""

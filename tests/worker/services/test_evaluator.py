@@ -81,6 +81,30 @@ def test_a_run_that_goes_on_from_an_older_copy_is_evaluated_from_there() -> None
 
 @pytest.mark.slow
 @pytest.mark.tensorflow
+def test_the_model_of_an_earlier_leader_does_not_end_the_evaluator_of_a_resumed_run() -> None:
+    # Given a broker that has kept a model whose task no longer exists
+    broker = EmbeddedBroker()
+    leader = broker.aggregator()
+    leader.lead(1)
+    leader.consume(10)
+    gone = PLAN.model_copy(update={"task": PLAN.task.model_copy(update={"name": "gone.py:Gone"})})
+    tensors = make_trainer(PLAN).initial()
+    leader.publish_model(Envelope.of(GlobalModel(run=RUN, version=7, plan=gone, tensors=tensors)))
+    service = EvaluatorService(broker.worker("e", 0), "e", run_id="run", first_epoch=2)
+    thread = threading.Thread(target=service.run, daemon=True)
+    thread.start()
+    assert leader.receive(1.0) is None
+    # When the new leader publishes the same version, then only this one is evaluated
+    run = RUN.model_copy(update={"epoch": 2})
+    leader.publish_model(Envelope.of(GlobalModel(run=run, version=7, plan=PLAN, tensors=tensors)))
+    evaluation = leader.receive(PATIENCE_S).envelope.message()
+    assert (evaluation.run, evaluation.version) == (run, 7)
+    service.stop()
+    thread.join(PATIENCE_S)
+
+
+@pytest.mark.slow
+@pytest.mark.tensorflow
 def test_an_evaluator_that_comes_back_after_the_last_version_evaluates_it() -> None:
     # Given a run whose last version was published before the evaluator came
     broker = EmbeddedBroker()
