@@ -9,6 +9,7 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 
+import pika
 import pytest
 
 from fluffle.broker import Envelope, LeadershipLost, MessageTooLarge, Recalled
@@ -203,6 +204,13 @@ def test_a_leader_that_was_replaced_hears_of_it(rabbit, proxy, ports, caplog):
     assert "leads again" not in caplog.text
 
 
+def _consumers(rabbit, queue):
+    # The broker closes the channel or the connection while the queue is missing or begins.
+    with contextlib.suppress(pika.exceptions.AMQPError), rabbit.connect() as connection:
+        return connection.channel().queue_declare(queue, passive=True).method.consumer_count
+    return 0
+
+
 def test_a_leader_that_the_broker_lets_go_of_takes_the_lead_again(rabbit, ports, update, until):
     # Given a leader that the broker serves no more, silently: its queue was made anew
     leader, worker = ports.leader(rabbit.broker), ports.worker(rabbit.broker)
@@ -210,7 +218,8 @@ def test_a_leader_that_the_broker_lets_go_of_takes_the_lead_again(rabbit, ports,
     with contextlib.closing(rabbit.connect()) as connection:
         connection.channel().queue_delete(rabbit.topology.aggregator.name)
     # Then it is served again, and leads on; and nobody else does
-    until(lambda: not ports.aggregator(rabbit.broker).lead(0))
+    until(lambda: _consumers(rabbit, rabbit.topology.aggregator.name) == 1)
+    assert not ports.aggregator(rabbit.broker).lead(0)
     worker.submit(update("u"))
     assert receive(leader, 1)[0].envelope.body == b"u"
 

@@ -35,8 +35,8 @@ def cluster() -> Iterator[Cluster]:
         yield cluster
 
 
-def model(version: int, epoch: int) -> Envelope:
-    order = {"run_started": STARTED, "epoch": epoch, "version": version, "attempt": 0}
+def model(version: int, epoch: int, started: int) -> Envelope:
+    order = {"run_started": started, "epoch": epoch, "version": version, "attempt": 0}
     return Envelope(f"model {version}".encode(), "global-model", f"run:v{version}", order)
 
 
@@ -45,6 +45,8 @@ class Federation:
     """Two aggregators of which one leads, and workers; what was confirmed, and what has come."""
 
     broker: Broker
+    #: The broker keeps the last model of the test before, so each test must be a newer run.
+    started: int = field(default_factory=lambda: time.time_ns() // 1_000_000)
     seconds: float = 0.0
     confirmed: list[str] = field(default_factory=list)
     came: list[str] = field(default_factory=list)
@@ -74,9 +76,9 @@ class Federation:
         port.consume(20)
         while not self.over.is_set() and epoch == self.epoch:
             version = max(version, len(self.versions))
-            port.publish_model(model(version, epoch))
+            port.publish_model(model(version, epoch, self.started))
             self.versions.append((time.monotonic(), version))
-            order = model(version, epoch).headers
+            order = model(version, epoch, self.started).headers
             port.assign([Envelope(f"turn {version}".encode(), "assignment", "", order)], 60)
             delivery: Delivery | None = port.receive(0.5)
             while delivery is not None:
@@ -91,7 +93,7 @@ class Federation:
         with contextlib.closing(self.broker.worker(name, 1)) as port:
             while not self.over.is_set():
                 newest = port.newest_model()
-                if newest is not None:
+                if newest is not None and newest.headers["run_started"] == self.started:
                     self.seen[name] = max(self.seen.get(name, -1), int(newest.headers["version"]))
                 turn = port.receive_assignment(0.1)
                 number += 1

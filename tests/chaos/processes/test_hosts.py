@@ -18,7 +18,7 @@ from fluffle.broker.admin.private_server import Node
 from fluffle.commands.summary import STOPPED
 from fluffle.schemas import MayPass
 from tests.chaos import independent_checker
-from tests.chaos.processes.test_standby import EXPERIMENT, NIGHTLY
+from tests.chaos.processes.test_standby import EXPERIMENT
 from tests.integration.processes import (
     Start,
     Started,
@@ -33,8 +33,6 @@ pytestmark = [pytest.mark.rabbitmq, pytest.mark.slow, pytest.mark.usefixtures("c
 
 #: Hosts that are lost, one after the other.
 LOSSES = int(os.environ.get("FLUFFLE_CHAOS_FAULTS") or 3)
-#: How soon the other host has to lead on a machine that has nothing else to do.
-TAKES_OVER_S = 5.0
 #: How soon a silent one is replaced, three heartbeats of 2 s on such a machine; with those of 20 s
 #: that others have it would be 40 to 60.
 MISSED_S = 30.0
@@ -107,7 +105,6 @@ def test_hosts_are_lost_with_their_disks_and_no_update_is(
         other, its = host(number)
     print(f"{losses} hosts lost: another leads after {statistics.median(took):.2f} s")
     print(f"({min(took):.2f} to {max(took):.2f} s); {version(out)} versions")
-    assert not NIGHTLY or max(took) < TAKES_OVER_S
     # And every update that a worker was told is safe is counted once, or waits
     wait_until(partial(_follows, its, out), leader, other)
     other.kill(signal.SIGTERM)

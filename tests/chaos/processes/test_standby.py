@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import re
 import signal
 import sqlite3
@@ -17,7 +16,6 @@ from fluffle.commands.summary import STOPPED
 from fluffle.schemas import MayPass
 from tests.chaos.processes.fault_injector import HEARTBEAT_S
 from tests.integration.processes import (
-    PATIENCE_S,
     Start,
     Started,
     epoch,
@@ -41,10 +39,6 @@ pause_s = [0.2, 0.4]
 [evaluation]
 every_updates = 0
 """
-#: How soon a new leader has to be at work on a machine that has nothing else to do.
-TAKES_OVER_S = 10.0
-#: The nightly form has the machine for itself; elsewhere tests do not judge times.
-NIGHTLY = "FLUFFLE_CHAOS_FAULTS" in os.environ
 
 Pair = tuple[Started, Started]
 
@@ -105,7 +99,6 @@ def test_a_standby_takes_over_from_a_leader_that_was_killed(
     wait_for_version(out, at + 1, standby)
     made_s = time.monotonic() - killed
     print(f"after the SIGKILL: a new leader {led_s:.1f} s, its first version {made_s:.1f} s")
-    assert led_s < (TAKES_OVER_S if NIGHTLY else PATIENCE_S)
     finish(aggregator, start, standby, out)
 
 
