@@ -105,6 +105,10 @@ class Buffer:
         """The number of the buffer's updates that the ledger has not recorded yet."""
         return len(self._fresh)
 
+    def has_client_twice_unrecorded(self) -> bool:
+        """Returns whether the ledger lacks several updates of one client."""
+        return len({record.client for record in self._fresh}) < len(self._fresh)
+
     @property
     def waiting(self) -> list[ClientUpdate]:
         """The updates that will be aggregated only when the buffer closes, in the order of

@@ -25,7 +25,8 @@ Turns::
     issued ──training failed, or update rejected for its contents──> closed; the client is left out
              until the next version, and another client gets a turn
     issued ──overdue──> dropout, and another turn is issued. A late update may still count
-                        (in cohort mode only while its version is current)
+                        (in cohort mode only while its version is current). A late failure ends
+                        the client's open turn
     waiting for a client ──a client becomes available or free, or a version is made──> issued
 
 A published version tells workers which base versions are too old (``participation.stop_stale``).
@@ -359,6 +360,12 @@ class Coordinator:
         """
         self._checkpoints.max_unrecorded = updates
         return list(self._checkpoints.save_if_enough())
+
+    def hold_several_per_client(self) -> None:
+        """Let several updates of a client with a state wait for the ledger. This is safe in a
+        simulation, whose checkpoint has the buffer and the states of the same moment.
+        """
+        self._checkpoints.one_per_client = False
 
     def hold_for(self, seconds: float) -> None:
         """Set how long an update may wait until the open buffer is saved in the ledger. The new

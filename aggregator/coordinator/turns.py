@@ -36,6 +36,9 @@ from fluffle.schemas.wire.field_types import is_site
 #: complete: no client is missing, unless it has failed. hopeless: all trainings seem to fail.
 Outlook = Literal["answers", "away", "gone", "complete", "hopeless"]
 
+#: So many overdue turns are remembered, because their trainings may still fail.
+_MAX_OVERDUE = 4096
+
 
 class _InAny:
     """The union of several groups of clients. It follows their changes, and copies nothing."""
@@ -52,7 +55,7 @@ class Turns(ABC):
 
     SAVED: ClassVar[Saved] = saved_fields(
         "next", "open", "roster", "unfinished", "resting", "_states", "_in_buffer", "trainings",
-        patience="timeout",
+        "_overdue", patience="timeout",
         _waits="_lacks_client", first=None, _again=None, _cohort=None, _sampled=None,
         left_out=None, waiting=None, _busy=None, _sites_left_out=None, _trains_until=None,
     )  # fmt: skip
@@ -76,6 +79,8 @@ class Turns(ABC):
         #: For each assignment id: the assignment, and the time of its issue. The oldest assignment
         #: comes first.
         self.open: dict[str, tuple[Assignment, float]] = {}
+        #: The client of each turn that has become overdue since the last version, oldest first.
+        self._overdue: dict[str, str] = {}
         self._experiment = experiment
         self._concurrency = experiment.concurrency
         self._run = run
@@ -119,6 +124,7 @@ class Turns(ABC):
     def start_version(self) -> None:
         """Begin a new version."""
         self._in_buffer.clear()
+        self._overdue.clear()
         for client in [*self.failed(), *self._paused()]:
             self.roster.move(client, "release")
         self.resting = False
@@ -242,6 +248,15 @@ class Turns(ABC):
         self._selector.mark_free(entry[0].client)
         return True
 
+    def take_failed_turn(self, update_id: str) -> str:
+        """Returns the id of the turn that this failed training ends. If its own turn was overdue,
+        this is the client's open turn, once. Otherwise a client that always fails after the
+        deadline would get turns for ever.
+        """
+        client = self._overdue.pop(update_id, None)
+        turn = None if client is None else self.roster[client].turn
+        return turn.assignment_id if turn else update_id
+
     def fail(self, update_id: str) -> bool:
         """End a turn whose training has failed. Returns False if the turn was not open."""
         if update_id not in self.open:
@@ -294,6 +309,9 @@ class Turns(ABC):
             if has_limit or not self._is_at_work(assignment.client, now):
                 self.close(assignment.assignment_id, "drop")
                 dropped.append(assignment)
+                self._overdue[assignment.assignment_id] = assignment.client
+                if len(self._overdue) > _MAX_OVERDUE:
+                    del self._overdue[next(iter(self._overdue))]
             else:
                 del self.open[assignment.assignment_id]  # the oldest turn must stay the first
                 self.open[assignment.assignment_id] = (assignment, now)

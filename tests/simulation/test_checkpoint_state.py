@@ -45,7 +45,7 @@ NOT_SAVED = {
     "RunState": "experiment strategy stamp plan is_masked",
     "ModelPublisher": "",
     "Attempts": "",
-    "PartialCheckpoints": "",
+    "PartialCheckpoints": "one_per_client",
     "EvaluationHandler": "site_means _strategy_listens",
     "RunEnd": "_is_shortened",
     "InitialVersion": "",

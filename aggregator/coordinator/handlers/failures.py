@@ -95,7 +95,7 @@ class FailureHandler:
             yield from self._leave_out_site(answer, now)
         elif self._run.phase == "initialising":
             yield from self._initial.retry(answer, why, now)
-        elif self._run.turns.fail(answer.update_id):
+        elif self._run.turns.fail(self._run.turns.take_failed_turn(answer.update_id)):
             self._failures.add(answer, why, self._run.turns.next)
 
     def drop_overdue(self, now: float) -> Iterator[Effect]:

@@ -16,12 +16,19 @@ class PartialCheckpoints:
         self._run = run
         #: How many updates may wait for the ledger, until the leader sets another limit.
         self.max_unrecorded = 32
+        #: Whether only one update of each client may wait for the ledger. A restarted aggregator
+        #: returns to the states that the ledger names, and workers keep only one state before that
+        #: of a client's newest turn.
+        self.one_per_client = run.plan.keeps_state
 
     def save_if_enough(self) -> Iterator[Effect]:
         """Save the buffer when it has as many unrecorded updates as the prefetch allows. Without
         this step, the broker would not deliver any more updates.
         """
-        if self._run.buffer.unrecorded >= self.max_unrecorded:
+        buffer = self._run.buffer
+        if buffer.unrecorded >= self.max_unrecorded or (
+            self.one_per_client and buffer.has_client_twice_unrecorded()
+        ):
             yield from self.save()
 
     def save_if_due(self, now: float) -> Iterator[Effect]:

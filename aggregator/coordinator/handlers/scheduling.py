@@ -16,6 +16,7 @@ from fluffle.aggregator.coordinator.run_state import RunState
 from fluffle.aggregator.coordinator.straggler_wait import StragglerWait
 from fluffle.aggregator.coordinator.turn_orders import ordered_turns
 from fluffle.aggregator.coordinator.turns import Outlook
+from fluffle.aggregator.coordinator.version_attempts import ASK_AGAIN
 from fluffle.aggregator.coordinator.version_decision import (
     Abort,
     Close,
@@ -73,7 +74,7 @@ class RunScheduler:
             assumed: Outlook = "answers" if run.experiment.task.clients else "complete"
             decision = self._decide(assumed, now)
             if isinstance(decision, Wait) and decision.until > now:
-                run.turns.resting = decision.reason in ("behind", "second")
+                run.turns.resting = decision.reason in ("behind", "second") or self._lacks_others()
                 yield from self._checkpoints.save_if_enough()
                 yield from self._issue_turns(now)
                 if run.experiment.samples_secretly and run.turns.has_sample_ended(run.version):
@@ -117,6 +118,16 @@ class RunScheduler:
         if not self._uses_trigger or held.updates < self._min_updates:
             return False
         return call_plugin("trigger", self._trigger, lambda: bool(self._trigger.due(held)))
+
+    def _lacks_others(self) -> bool:
+        """Returns whether the version has long waited for clients that are not in the buffer. A
+        selection that prefers the same clients could otherwise keep these from every worker.
+        """
+        return (
+            self._publisher.attempts.missed_deadlines >= ASK_AGAIN
+            and self._run.experiment.aggregation.trigger == "clients"
+            and self._run.buffer.size >= self._min_updates
+        )
 
     def _outlook(self) -> Outlook:
         run = self._run

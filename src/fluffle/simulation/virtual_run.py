@@ -164,6 +164,7 @@ class VirtualRun:
         self._arrivals.watch(self._clients, self.service)
         if (coordinator := self.service.coordinator) is not None:
             self._own_state = UnsavedState(coordinator, self._code)
+            coordinator.hold_several_per_client()
 
     def _close(self, pool: Pool) -> None:
         pool.close()

@@ -89,6 +89,17 @@ def test_a_round_goes_on_without_a_rejected_update(flaw: dict[str, Any]) -> None
     assert clients_in(answer_until_decided(driver, set()), driver) == set("01345")
 
 
+def test_a_failure_after_the_deadline_ends_the_clients_new_turn_once() -> None:
+    driver = Driver(task={"clients": 1}, participation={"assignment_deadline_s": 3.0})
+    overdue = driver.turn()
+    assert driver.assigned(driver.wait(4.0))
+    # The only client is tried again, and a copy of the same failure costs it no further try
+    assert driver.assigned(driver.give(failure(overdue)))
+    for _ in range(5):
+        assert not driver.assigned(driver.give(failure(overdue)))
+    assert none(Finish, driver.log)
+
+
 def test_a_client_outside_the_cohort_replaces_a_failed_one() -> None:
     driver = Driver(participation={**EVERYBODY, "sampling_rate": 0.5})
     bad = next(iter(driver.open.values())).client

@@ -103,6 +103,20 @@ def test_a_schedule_is_shrunk_to_the_faults_that_matter() -> None:
     assert minimise((), fails) == ()
 
 
+@pytest.mark.parametrize("seed", [4417, 6489])
+def test_a_state_is_kept_if_a_leader_ends_with_three_updates_of_its_client(seed: int) -> None:
+    assert World(seed).run() == []
+
+
+@pytest.mark.parametrize("seed", [4727, 7313])
+def test_a_run_ends_if_a_client_always_fails_after_the_deadline_of_its_turn(seed: int) -> None:
+    assert World(seed).run() == []
+
+
+def test_preferred_clients_do_not_keep_the_missing_ones_from_the_workers() -> None:
+    assert World(6493).run() == []
+
+
 def test_two_clients_without_faults_lose_no_update() -> None:
     """One client's first update is by chance a hundredth of the other's."""
     assert World(158, []).run() == []
