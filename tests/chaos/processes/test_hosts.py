@@ -89,7 +89,13 @@ def test_hosts_are_lost_with_their_disks_and_no_update_is(
     other, its = host(1)
     took = []
     for number in range(2, losses + 2):
+        # A new host reads the whole log. If the log grew during each such wait, the waits would
+        # grow exponentially. So only every tenth host catches up with a leader at work.
+        if number % 10 != 2:
+            worker.kill(signal.SIGSTOP)
         wait_until(partial(_follows, its, out), leader, other, worker)
+        worker.kill(signal.SIGCONT)
+        wait_for_version(out, version(out) + 1, leader, other, worker)
         before = epoch(its)
         time.sleep(chance.uniform(0, 1))  # at any moment of its work
         # When the leader's host is lost with its disk
