@@ -32,10 +32,14 @@ class Node(private_server.Node):
             return super().ctl(*arguments)
         return self._commands(*arguments)
 
-    def sh(self, script: str) -> subprocess.CompletedProcess[str]:
-        """Run a script in sh with rabbitmqctl on the PATH, as on the broker's machine."""
+    def sh(self, script: str, own_program: bool = False) -> subprocess.CompletedProcess[str]:
+        """Pipe a script into sh with rabbitmqctl on the PATH, as on the broker's machine.
+
+        own_program: start RabbitMQ's own rabbitmqctl for each line, which takes a second.
+        """
         here = self._environment()
-        programs = self._commands.folder if archive_of(self._scripts).exists() else self._scripts
+        own_program = own_program or not archive_of(self._scripts).exists()
+        programs = self._scripts if own_program else self._commands.folder
         here["PATH"] = f"{programs}:{here['PATH']}"
         return subprocess.run(["sh", "-e"], input=script, env=here, capture_output=True, text=True)
 

@@ -6,6 +6,7 @@ milliseconds. ``python tests/rabbitmqctl.py PORT add_user …`` is that command 
 
 from __future__ import annotations
 
+import os
 import shlex
 import socket
 import subprocess
@@ -136,7 +137,8 @@ if __name__ == "__main__":
     # Of a script that is piped into sh the input is the script: read it only for these commands.
     _, port, *words = sys.argv
     reads = len(words) == 2 and words[0] in ("add_user", "authenticate_user", "change_password")
-    reads = reads or words == ["import_definitions"]
+    # The machine that runs the command has another input.
+    words = [os.path.realpath(word) if word == "/dev/stdin" else word for word in words]
     code, said = asked(int(port), *words, given=sys.stdin.readline() if reads else "")
     sys.stdout.write(said)
     sys.exit(code)

@@ -112,7 +112,7 @@ def remove(
         there = Management(api, api_password_file, tls_ca).remove_user(user)
         typer.echo(f"{user} {'was removed' if there else 'does not exist'}")
     else:
-        _print("delete_user", user)
+        _print("delete_user", user, reads=None)
     if passwords is not None:
         _file_of(passwords, user).unlink(missing_ok=True)
 
@@ -173,9 +173,15 @@ def print_site(
 def _print_mark_and_limits(site: str, federations: Sequence[str], vhost: str) -> None:
     from fluffle.broker.admin.definitions import SITE_LIMITS, site_marks
 
-    # rabbitmqctl has no other command that creates an exchange.
-    marks = json.dumps(site_marks(federations, vhost, [site]))
-    _print("import_definitions", before=f"printf '%s\\n' {shlex.quote(marks)} | ")
+    # rabbitmqctl has no other command that creates an exchange. Without a file's name, that of
+    # 3.12 to 4.0.5 hangs. /dev/stdin also reaches one in a container. Debian's changes its user,
+    # who could not open a pipe.
+    marks = shlex.quote(json.dumps(site_marks(federations, vhost, [site])))
+    write = (
+        """(marks=$(mktemp) && trap 'rm "$marks"' EXIT && chmod a+r "$marks" && \\\n"""
+        f"""printf '%s\\n' {marks} > "$marks" && \\\n"""
+    )
+    _print("import_definitions", "/dev/stdin", before=write, reads='"$marks"', then=")")
     _print("set_user_limits", site, json.dumps(SITE_LIMITS))
 
 
@@ -188,22 +194,22 @@ def _print_user(passwords: Path | None, name: str, vhost: str, their: Rights, re
 
     if passwords is None:
         drawn = "head -c 32 /dev/urandom | base64 | "
-        _print("add_user", name, then=" || \\", before=drawn)
+        _print("add_user", name, before=drawn, reads=None, then=" || \\")
         _end(name, name_taken_error(name, certificate=True))
         _print("clear_password", name)
     else:
-        file = f" < {shlex.quote(str(_file_of(passwords, name).absolute()))}"
+        file = shlex.quote(str(_file_of(passwords, name).absolute()))
         if redraw:
-            _print("add_user", name, then=f"{file} 2> /dev/null || \\")
-            _print("change_password", name, then=file)
+            _print("add_user", name, reads=file, then=" 2> /dev/null || \\")
+            _print("change_password", name, reads=file)
         else:  # add_user prints its errors, such as a server that does not run
-            _print("authenticate_user", name, then=f"{file} 2> /dev/null || \\")
-            _print("add_user", name, then=f"{file} || \\")
+            _print("authenticate_user", name, reads=file, then=" 2> /dev/null || \\")
+            _print("add_user", name, reads=file, then=" || \\")
             _end(name, name_taken_error(name))
     _print("list_user_permissions", "--silent", name, before="earlier=$(", then=")")
     rights = enumerate((their.configure, their.write, their.read), 2)
     added = "".join(f' "$(added {shlex.join([vhost, str(n), right])})"' for n, right in rights)
-    _print("set_permissions", "-p", vhost, name, then=added)
+    _print("set_permissions", "-p", vhost, name, expanded=added)
 
 
 def _rights(
@@ -298,8 +304,21 @@ def _file_of(folder: Path, name: str) -> Path:
     return folder / name / "password" if (folder / name).is_dir() else folder / name
 
 
-def _print(*words: str, then: str = "", before: str = "") -> None:
-    typer.echo(f"{before}rabbitmqctl {shlex.join(words)}{then}")
+def _print(
+    *words: str,
+    expanded: str = "",
+    reads: str | None = "/dev/null",
+    before: str = "",
+    then: str = "",
+) -> None:
+    """Print a call of rabbitmqctl. The options are text for the shell, and are not quoted.
+
+    expanded: further arguments.
+    reads: the input, or None to leave it. With a word such as "encode" in any argument,
+    rabbitmqctl would otherwise read the rest of a script that is piped into sh.
+    """
+    redirection = f" < {reads}" if reads else ""
+    typer.echo(f"{before}rabbitmqctl {shlex.join(words)}{expanded}{redirection}{then}")
 
 
 def _end(name: str, why: str) -> None:
@@ -307,5 +326,5 @@ def _end(name: str, why: str) -> None:
 
     why: the message that the script prints before it stops, if the user already exists.
     """
-    there = f"rabbitmqctl list_users 2> /dev/null | grep -q '^{name}[[:space:]]'"
+    there = f"rabbitmqctl list_users < /dev/null 2> /dev/null | grep -q '^{name}[[:space:]]'"
     typer.echo(f"{{ {there} && echo {shlex.quote(why)} >&2; exit 1; }}")
