@@ -163,7 +163,7 @@ def hugging_face(pool, rows):
     import datasets
 
     x, y, classes = pool.alone(rows)
-    types = {"x": datasets.List(datasets.Value("float32")), "y": datasets.ClassLabel(names=classes)}
+    types = {"x": [datasets.Value("float32")], "y": datasets.ClassLabel(names=classes)}
     return datasets.Dataset.from_dict({"x": x, "y": y}, datasets.Features(types))
 
 

@@ -61,6 +61,8 @@ def check_turn(task: Any, model: Any, items: list[Any], collate: Any, folder: Pa
         folder, optim="sgd", learning_rate=0.1, num_train_epochs=2, lr_scheduler_type="constant",
         max_grad_norm=0, save_strategy="no", report_to=[], use_cpu=True, disable_tqdm=True,
     )  # fmt: skip
+    if "label" in items[0]:  # Trainer of 4.56 would pass an argument that Bloom's head refuses
+        trained.accepts_loss_kwargs = False
     transformers.Trainer(trained, arguments, collate, items).train()
     deltas = {
         f"trainable/{name}": weight - model.get_parameter(name)

@@ -117,7 +117,8 @@ def test_a_client_that_keeps_weights_answers_itself(
     own = peft.PeftModel.from_pretrained(base_of(tiny), run.export("peft", client="bob"))
     tokenizer = transformers.AutoTokenizer.from_pretrained(tiny)
     options = {"max_new_tokens": 4, "num_beams": 3, "num_return_sequences": 3}
-    wanted = own.generate(**tokenizer("a", return_tensors="pt"), **options)[:, 1:]
+    prompt = tokenizer("a", return_tensors="pt", return_token_type_ids=False)
+    wanted = own.generate(**prompt, **options)[:, 1:]
     texts = run.generate("a", as_question=False, client="bob", **options)
     assert texts == tokenizer.batch_decode(wanted, skip_special_tokens=True)
     assert texts == run.generate("a", as_question=False, client=1, **options)
