@@ -25,7 +25,7 @@ from typing import ClassVar, Literal
 from fluffle.aggregator.coordinator.client_selector import NEVER, Selector
 from fluffle.aggregator.coordinator.effects import ResumeState
 from fluffle.aggregator.coordinator.roster import WITH_TURN, Roster
-from fluffle.aggregator.coordinator.turn_timeout import TurnTimeout
+from fluffle.aggregator.coordinator.turn_timeout import MAX_OVERDUE, TurnTimeout
 from fluffle.base.checkpoint_fields import Saved, saved_fields
 from fluffle.schemas import Assignment, ClientUpdate, Experiment, Plan, RunStamp
 from fluffle.schemas.messages import INITIALISE, assignment_id, state_name
@@ -35,9 +35,6 @@ from fluffle.schemas.wire.field_types import is_site
 #: before the deadline. away: the next one comes later. gone: the missing ones never come.
 #: complete: no client is missing, unless it has failed. hopeless: all trainings seem to fail.
 Outlook = Literal["answers", "away", "gone", "complete", "hopeless"]
-
-#: So many overdue turns are remembered, because their trainings may still fail.
-_MAX_OVERDUE = 4096
 
 
 class _InAny:
@@ -310,7 +307,7 @@ class Turns(ABC):
                 self.close(assignment.assignment_id, "drop")
                 dropped.append(assignment)
                 self._overdue[assignment.assignment_id] = assignment.client
-                if len(self._overdue) > _MAX_OVERDUE:
+                if len(self._overdue) > MAX_OVERDUE:
                     del self._overdue[next(iter(self._overdue))]
             else:
                 del self.open[assignment.assignment_id]  # the oldest turn must stay the first
