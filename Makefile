@@ -104,7 +104,8 @@ coverage: install ## Measure which branches CI's tests reach, and which only the
 	@$(BIN)/python scripts/coverage
 
 test-brokers: $(DEV) broker ## Test with several versions of RabbitMQ (hours; VERSIONS="own 3.13 4.3" SUITES="broker … chaos")
-	@VERSIONS="$(VERSIONS)" SUITES="$(SUITES)" FAULTS=$(FAULTS) SEED=$(SEED) ARGS="$(ARGS)" scripts/test-brokers
+	@VERSIONS="$(VERSIONS)" SUITES="$(SUITES)" FAULTS=$(FAULTS) SEED=$(SEED) PARALLEL=$(PARALLEL) \
+	  ARGS="$(ARGS)" scripts/test-brokers
 
 test-oldest: $(DEV) ## Test with the oldest packages that pyproject.toml allows
 	@scripts/test-oldest $(ARGS)
