@@ -46,18 +46,21 @@ class Turn(NamedTuple):
     job: Job
     weights: list[Any]
     loss: float
+    #: What the training raised, if it failed.
+    error: str = ""
 
 
 class Finding(NamedTuple):
     """What the comparison of one setting says."""
 
-    #: same, sensitive (to rounding, as ``fit`` itself is), different, refused or no fit.
+    #: same, sensitive (to rounding, as ``fit`` itself is), diverged (to NaN, as ``fit`` does),
+    #: different, refused or no fit.
     kind: str
     text: str = ""
 
 
 def trained(seed: int, engine: str) -> Turn:
-    """The client's second turn."""
+    """The client's second turn, or its first if this fails."""
     drawn, task = _task(seed, engine)
     training = {
         **{"optimizer": drawn.optimizer.lower(), "learning_rate": drawn.learning_rate},
@@ -81,12 +84,20 @@ def trained(seed: int, engine: str) -> Turn:
     trainer: Any = make_trainer(plan)
     random = np.random.default_rng(seed)
     initial = trainer.initial()
-    first, second = (_moved(initial, random) for _ in range(2))
-    trainer.train(first, trainings.Job("0", 1))
-    found = trainer.train(second, trainings.Job("0", 2))
-    batches, generators = _drawn_by(trainer, plan, 2)
-    job = Job(seed, engine, batches, list(second.values()), generators)
-    return Turn(job, list(found.tensors.values()), found.metrics["loss"])
+
+    def job_of(turn: int, weights: Tensors) -> Job:
+        batches, generators = _drawn_by(trainer, plan, turn)
+        return Job(seed, engine, batches, list(weights.values()), generators)
+
+    for turn in (1, 2):
+        weights = _moved(initial, random)
+        try:
+            found = trainer.train(weights, trainings.Job("0", turn))
+        except UserError:
+            raise
+        except Exception as error:
+            return Turn(job_of(turn, weights), [], np.nan, f"{type(error).__name__}: {error}"[:500])
+    return Turn(job_of(turn, weights), list(found.tensors.values()), found.metrics["loss"])
 
 
 def _task(seed: int, engine: str) -> tuple[Any, type[Task]]:
@@ -175,9 +186,15 @@ def fitting(engine: str) -> Iterator[Fitting]:
 def compared(turn: Turn, fit: Fitting) -> Finding:
     """Whether the turn is what ``fit`` does, whose answer is due."""
     answer = fit.answer()
+    is_same_error = isinstance(answer, str) and answer.split(":")[0] == turn.error.split(":")[0]
+    if turn.error and not is_same_error:
+        return Finding("different", turn.error)
     if isinstance(answer, str):
         return Finding("no fit", answer)
     weights, loss = answer
+    # How far a NaN spreads depends on the kernels: the ReLU of oneDNN turns it into 0.
+    if all(any(np.isnan(one).any() for one in side) for side in (turn.weights, weights)):
+        return Finding("diverged")
     ours, theirs = [*turn.weights, np.array(turn.loss)], [*weights, np.array(loss)]
     moved = [*(w - s for w, s in zip(weights, turn.job.weights, strict=True)), np.array(loss)]
     off = [_apart(a, b) for a, b in zip(ours, theirs, strict=True)]
@@ -202,7 +219,7 @@ def _largest(array: Any) -> float:
 
 
 def _apart(ours: Any, theirs: Any) -> float:
-    """The largest difference. Some trainings diverge to NaN, and then both must."""
+    """The largest difference. It is infinite if only one of the two has a NaN."""
     if not np.array_equal(np.isnan(ours), np.isnan(theirs)):
         return np.inf
     return _largest(ours - theirs)
