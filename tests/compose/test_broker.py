@@ -32,10 +32,17 @@ def test_updates_are_in_a_quorum_queue_and_what_cannot_be_used_has_a_place(stack
 
 def test_connections_are_named_by_role_and_host_and_messages_say_who_sent_them(stack):
     hosts = {one[:12] for one in stack.containers("worker")}
-    names = [c["client_properties"]["connection_name"] for c in stack.api("connections")]
-    named = {n.split("@")[1].split()[0] for n in names if n.startswith("worker-")}
-    assert named == hosts
-    assert any(n.startswith("aggregator@") for n in names)
+
+    def names():
+        return [c["client_properties"]["connection_name"] for c in stack.api("connections")]
+
+    def named():
+        return {n.split("@")[1].split()[0] for n in names() if n.startswith("worker-")}
+
+    # The API lists a connection only after the broker has collected its statistics.
+    stack.wait_for("the connections of three workers", lambda: len(named()) >= 3)
+    assert named() == hosts
+    assert any(n.startswith("aggregator@") for n in names())
     with stack.connect("worker", "carrot") as connection:
         channel = connection.channel()
         channel.basic_qos(prefetch_count=1)
