@@ -76,7 +76,7 @@ def test_a_chinese_name_causes_no_warnings_of_matplotlib(tmp_path: Path) -> None
     figure.subplots()
     with warnings.catch_warnings(action="error"):
         # Matplotlib 3.8 uses old names of pyparsing. Python does not show this to users.
-        warnings.simplefilter("ignore", DeprecationWarning)
+        warnings.filterwarnings("ignore", r"'\w+' deprecated - use '", DeprecationWarning)
         legend_above(figure, ["联邦平均"], [Line2D([], [])])
         assert ">联邦平均<" in save(figure, tmp_path, "legend")
 

@@ -5,7 +5,6 @@ models that take only some batches, and what Fluffle says about a task.
 from __future__ import annotations
 
 import copy
-import re
 from typing import Any
 
 import numpy as np
@@ -49,13 +48,16 @@ def with_loss(model: Any, batch: Any) -> Any:
     return F.cross_entropy(outputs, batch[1]), outputs
 
 
+#: PyTorch 2.6 has no gradient of mse_loss for integers.
+MSE_OF_INTEGERS = "fails" if torch.__version__ < "2.7" else "compares each example"
+
+
 @pytest.mark.parametrize(
     ("loss", "why"),
     [
         (lambda o, y: (o - y).square().mean(), "compares each example"),
         (lambda o, y: F.mse_loss(o, y.float()), "compares each example"),
-        # PyTorch 2.6 has no gradient of this loss for integers.
-        (lambda o, y: F.mse_loss(o, y), "(compares each example|fails .*Found dtype Long)"),
+        (lambda o, y: F.mse_loss(o, y), MSE_OF_INTEGERS),
         (lambda o, y: (o - y.view_as(o)).abs().mean() - (o * y).mean(), "compares each example"),
         (lambda o, y: F.binary_cross_entropy_with_logits(o, y), "fails"),
         (lambda o, y: F.huber_loss(o, y.view_as(o)), "fails"),
@@ -68,7 +70,7 @@ def test_a_loss_that_needs_reshaped_targets_keeps_its_result(loss, why, said) ->
     expected = result((Y % 2)[:, None].float())
     assert not any("0.3.0" in line for line in said)
     assert_same(result(Y % 2), expected)
-    assert any(re.match(f"the loss {why}", line) for line in said)
+    assert any(line.startswith(f"the loss {why}") for line in said)
 
 
 def test_a_metric_in_numpy_that_needs_reshaped_targets_keeps_its_result(said) -> None:

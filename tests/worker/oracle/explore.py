@@ -192,8 +192,7 @@ def compared(turn: Turn, fit: Fitting) -> Finding:
     if isinstance(answer, str):
         return Finding("no fit", answer)
     weights, loss = answer
-    # How far a NaN spreads depends on the kernels: the ReLU of oneDNN turns it into 0.
-    if all(any(np.isnan(one).any() for one in side) for side in (turn.weights, weights)):
+    if _has_part_of_the_nans(turn.weights, weights):
         return Finding("diverged")
     ours, theirs = [*turn.weights, np.array(turn.loss)], [*weights, np.array(loss)]
     moved = [*(w - s for w, s in zip(weights, turn.job.weights, strict=True)), np.array(loss)]
@@ -212,6 +211,14 @@ def compared(turn: Turn, fit: Fitting) -> Finding:
     names = [*(f"weight {i}" for i in range(len(weights))), "loss"]
     text = "; ".join(f"{names[i]} is {off[i]:.2g} off, {allowed[i]:.2g} allowed" for i in wrong[:4])
     return Finding("different", text)
+
+
+def _has_part_of_the_nans(ours: list[Any], theirs: list[Any]) -> bool:
+    """Whether ours has some, but not all, of fit's NaNs, and no others. The ReLU of oneDNN turns a
+    NaN into 0, so it can spread less far.
+    """
+    mine, its = (np.concatenate([np.isnan(a).ravel() for a in side]) for side in (ours, theirs))
+    return bool(0 < mine.sum() < its.sum() and its[mine].all())
 
 
 def _largest(array: Any) -> float:
