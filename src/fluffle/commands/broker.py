@@ -112,7 +112,7 @@ def remove(
         there = Management(api, api_password_file, tls_ca).remove_user(user)
         typer.echo(f"{user} {'was removed' if there else 'does not exist'}")
     else:
-        _print("delete_user", user, reads=None)
+        _print("delete_user", user, reads=None)  # a single command needs no shell
     if passwords is not None:
         _file_of(passwords, user).unlink(missing_ok=True)
 
@@ -173,9 +173,10 @@ def print_site(
 def _print_mark_and_limits(site: str, federations: Sequence[str], vhost: str) -> None:
     from fluffle.broker.admin.definitions import SITE_LIMITS, site_marks
 
-    # rabbitmqctl has no other command that creates an exchange. Without a file's name, that of
-    # 3.12 to 4.0.5 hangs. /dev/stdin also reaches one in a container. Debian's changes its user,
-    # who could not open a pipe.
+    # rabbitmqctl has no other command that creates an exchange. In 3.12 to 4.0.5, this command
+    # hangs unless it gets a file's name. The name /dev/stdin also works if rabbitmqctl runs in a
+    # container. The input is a file, because Debian's rabbitmqctl becomes the user rabbitmq, who
+    # may not open another user's pipe.
     marks = shlex.quote(json.dumps(site_marks(federations, vhost, [site])))
     write = (
         """(marks=$(mktemp) && trap 'rm "$marks"' EXIT && chmod a+r "$marks" && \\\n"""
