@@ -263,3 +263,14 @@ def test_the_accuracy_gives_no_small_count(tmp_path, events, wrong, is_shown):
     store(tmp_path, a=summary(10, [np.arange(300) < events]))
     rows = rows_of(study(tmp_path, [findings], "accuracy"))
     assert [row["value"] is not None for row in rows] == [is_shown, True, is_shown]
+
+
+@pytest.mark.parametrize(("wrong", "is_shown"), [(1, False), (4, False), (5, True), (0, True)])
+def test_the_accuracy_of_a_fold_gives_no_small_count(tmp_path, wrong, is_shown):
+    folds = [
+        {name: Findings(metrics={"accuracy": 1 - count / 100}, examples=100) for name in "ab"}
+        for count in (wrong, 20, 30)
+    ]
+    store(tmp_path, a=summary(10, [np.arange(300) < 100]))
+    rows = rows_of(study(tmp_path, folds, "accuracy"))
+    assert [row["value"] is not None for row in rows] == [True] * 3 + [is_shown] * 3

@@ -29,6 +29,7 @@ from fluffle.organiser.study_table.small_counts import (
     MISTAKES,
     is_ratio_with,
     small_parts,
+    small_parts_of_folds,
     withheld_counts,
     without_small_shares,
 )
@@ -138,9 +139,11 @@ class StudyResult:
                 if any(one.metrics for one in own):
                     of_totals |= counts
                     _withhold(line, counts, self.metric)
+            of_folds = small_parts_of_folds(sites.values(), map(answers.get, sites), self.metric)
             for line in group[len(sites) :]:
+                counts = of_totals | of_folds if line.kind == "fold" else of_totals
                 for one in filter(None, (line, line.within)):
-                    _withhold(one, of_totals, self.metric)
+                    _withhold(one, counts, self.metric)
             lines += group
         return lines
 

@@ -8,7 +8,7 @@ has such a count as its numerator or denominator, because its digits and its int
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 
 import numpy as np
 
@@ -82,12 +82,30 @@ def small_parts(
     masks = [round(one.examples * one.metrics.get(metric + DEFINED, 0)) for one in folds]
     if any_small([max(masks) if is_external else sum(masks)], answer.min_count):
         yield MASKS
-    measured = [one for one in folds if metric in one.metrics]
-    if measured and is_ratio_with({MISTAKES}, metric):
-        right = sum(one.examples * one.metrics[metric] for one in measured)
-        both = np.array([right, sum(one.examples for one in measured) - right])
-        if any_small([*both.round() / (len(measured) if is_external else 1)], answer.min_count):
-            yield MISTAKES
+    models = sum(metric in one.metrics for one in folds) if is_external else 1
+    if any_small([count / models for count in _right_and_wrong(folds, metric)], answer.min_count):
+        yield MISTAKES
+
+
+def small_parts_of_folds(
+    sites: Iterable[Sequence[Findings]], answers: Iterable[Answer], metric: str
+) -> set[str]:
+    """Returns the counts that the line of no fold may give, because they are small in one fold.
+
+    The other folds could be subtracted from the total.
+    """
+    least = max((one.min_count for one in answers if isinstance(one, PatientSummary)), default=0)
+    counts = [n for fold in zip(*sites, strict=True) for n in _right_and_wrong(fold, metric)]
+    return {MISTAKES} if any_small(counts, least) else set()
+
+
+def _right_and_wrong(findings: Sequence[Findings], metric: str) -> list[int]:
+    """Returns the numbers of right and wrong predictions, if the metric gives them."""
+    measured = [one for one in findings if metric in one.metrics]
+    if not (measured and is_ratio_with({MISTAKES}, metric)):
+        return []
+    right = round(sum(one.examples * one.metrics[metric] for one in measured))
+    return [right, sum(one.examples for one in measured) - right]
 
 
 def is_ratio_with(counts: set[str], figure: str) -> bool:
