@@ -124,11 +124,16 @@ def row(name: str, found: Found, workloads: list[str]) -> str:
             continue
         rate, peak = medians(found[workload, name])
         bare = found.get((workload, program.bare))
-        share = f" ({rate / medians(bare)[0]:.2f})" if bare else ""
-        cells.append(f"{float(f'{rate:.3g}'):,g}{share}")
+        share = f", {rate / medians(bare)[0]:.2f} of bare" if bare else ""
+        rates = [one for one, _ in found[workload, name]]
+        cells.append(f"{rounded(rate)} ({rounded(min(rates))} to {rounded(max(rates))}){share}")
         peaks.append(peak)
     title = " ".join([program.title, *program.packages.split("==")[1:]])
     return f"| {title} | {' | '.join(cells)} | {max(peaks):.0f} MB |"
+
+
+def rounded(rate: float) -> str:
+    return f"{float(f'{rate:.3g}'):,g}"
 
 
 def medians(runs: list[tuple[float, float]]) -> list[float]:
