@@ -11,11 +11,12 @@ from pathlib import Path
 from typing import Any, NamedTuple, NoReturn
 
 import numpy as np
-from numpy.typing import NDArray
+from numpy.typing import ArrayLike, NDArray
 
 from fluffle.base.errors import printable
 from fluffle.schemas import UserError
 from fluffle.worker.data.client_data import ClientData, empty_client_warnings
+from fluffle.worker.files.array_types import ArrayTypes
 from fluffle.worker.files.folder_listing import (
     Patterns,
     check_clients,
@@ -31,7 +32,7 @@ from fluffle.worker.files.reading_summary import (
 )
 from fluffle.worker.files.resumed_arguments import record_readings
 from fluffle.worker.files.table_parsing.name_warnings import name_warnings
-from fluffle.worker.files.unreadable import uncovered_warnings
+from fluffle.worker.files.unreadable import Unreadable, uncovered_warnings
 
 #: Usual names of the arrays with inputs and targets, in lower case and without "train" or "test".
 _NAMES = {
@@ -51,6 +52,7 @@ def read_npz(
     y: str = "y",
     client: str | None = None,
     files: str | Sequence[str] | None = None,
+    example: tuple[ArrayLike, ArrayLike] | None = None,
 ) -> ClientData:
     """Read examples from NumPy's ``.npz`` files.
 
@@ -64,6 +66,9 @@ def read_npz(
             file.
         files: Patterns for the files to read in a folder, such as "site-*". The pattern "!all.npz"
             leaves one file out.
+        example: A made-up input and target, such as ``(np.zeros((28, 28), "uint8"), 0)``. All
+            examples must have these shapes, and get these dtypes. A site with ``[dp_sgd]`` needs
+            this argument to read each patient alone, and leaves out what does not fit.
 
     Returns:
         The examples as ``ClientData``.
@@ -73,6 +78,19 @@ def read_npz(
     """
     path = Path(path)
     doubts: list[str] = []
+    types = None if example is None else ArrayTypes.of(example)
+    damaged, unfit = Unreadable("file"), Unreadable("example")
+
+    def load(file: Path) -> _Arrays:
+        arrays = _load(file, x, y, client)
+        if types is None:
+            return arrays
+        inputs, targets, kept = types.convert(arrays.x, arrays.y, str(file), unfit)
+        clients = arrays.clients
+        if clients is not None and clients.shape[:1] == kept.shape:  # else ``by_name`` refuses
+            clients = clients[kept]
+        return arrays._replace(x=inputs, y=targets, clients=clients)
+
     if path.is_dir():
         if client is not None:
             raise UserError(f"{path} is a folder with one file for each client. Omit client=")
@@ -80,15 +98,20 @@ def read_npz(
         choice = choose_files(path, visible_entries(path), [[".npz"]], patterns)
         if not patterns.included:
             check_clients(choice.files, split_folder_hint)
-        loaded = {file.stem: _load(file, x, y, None) for file in choice.files}
+        loaded = {}
+        for file in choice.files:
+            with damaged.left_out():
+                loaded[file.stem] = load(file)
+        damaged.check_rest(len(loaded))
         first = next(iter(loaded.values()))
         data = _joined(path, loaded)
-        doubts += uncovered_warnings("read_npz of a folder", "Save one file with fixed dtypes")
+        if types is None:
+            doubts += uncovered_warnings("read_npz of a folder", "Add example=(x, y) to the task")
         doubts += empty_client_warnings([name for name in loaded if not len(loaded[name].y)])
         unused = [f"array {name}" for arrays in loaded.values() for name in arrays.others]
         left_out = [*format_skipped(choice.left_out), *format_skipped([*dict.fromkeys(unused)])]
     else:
-        first = _load(path, x, y, client)
+        first = load(path)
         if files is not None:
             raise UserError(f"{path} is not a folder. Omit files=")
         if not len(first.y):
@@ -99,6 +122,7 @@ def read_npz(
         if client is not None and first.clients is not None:
             doubts += name_warnings(client, first.clients.astype(str), "client")
         left_out = format_skipped(first.others)
+    doubts += [*damaged.warnings, *unfit.warnings]
     facts = [
         format_count(len(data.y), "example"),
         f"input {first.name_x} of {_shape(data.x)}",

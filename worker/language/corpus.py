@@ -16,7 +16,6 @@ from fluffle.worker.data.client_data import ClientData
 from fluffle.worker.data.declared_classes import encode_classes
 from fluffle.worker.data.partitions import sample_per_owner
 from fluffle.worker.files.reading_summary import format_classes, format_count, line
-from fluffle.worker.files.unreadable import Unreadable
 from fluffle.worker.language import tokenisation
 from fluffle.worker.language.columns import (
     ChatColumns,
@@ -116,7 +115,7 @@ class Reader:
 
     def single_texts(self, rows: TextRows, columns_of: Callable[[TextRows], Columns]) -> Texts:
         """Reads each row as if it were the only one, because in JSON each has its own columns."""
-        unreadable = Unreadable("row")
+        unreadable = rows.unreadable
         counts: Counter[str] = Counter()
         found: list[tuple[int, Tokens]] = []
         cells = [*rows.cells]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import random
 import re
@@ -26,6 +27,7 @@ from fluffle.schemas.tables.columns import Columns
 from fluffle.schemas.tables.task_and_partition import PartitionTable
 from fluffle.worker.data.reader_log import JOURNAL
 from fluffle.worker.data.reading_context import reading_context
+from fluffle.worker.language.text_files import rows_of
 from tests.scans import AGE, IMAGE, MASK, PATIENT, save
 from tests.workbooks import save_workbook
 
@@ -341,7 +343,49 @@ def test_whole_targets_stay_whole():
         assert with_arguments("t.csv", target_kind="numbers").y.dtype == np.float32
 
 
-def test_the_site_hears_that_a_folder_of_arrays_is_not_covered():
+@pytest.mark.parametrize("dtype", ["uint8", "float32"])
+@pytest.mark.parametrize("file", ["a.npz", "p1.npz", "z.npz"])
+def test_an_odd_patient_among_arrays(file, dtype):
+    def read(folder):
+        with private():
+            data = read_npz(folder, example=(np.zeros(2, dtype), 0))
+        return data, {(x.tobytes(), y.tobytes()) for x, y in zip(data.x, data.y, strict=True)}
+
+    for seed in range(20 * ROUNDS):
+        rng, folder = random.Random(seed), Path(str(seed))
+        folder.mkdir()
+        rows = {f"p{n}.npz": [([n, row], row % 2) for row in range(8)] for n in range(3)}
+
+        def save_all(rows=rows, folder=folder):
+            for name, own in rows.items():
+                np.savez(folder / name, x=[x for x, _ in own], y=[y for _, y in own])
+
+        save_all()
+        data, before = read(folder)
+        assert not data.doubts
+        np.testing.assert_array_equal(data.x, read_npz(folder).x)
+        cells = [1, 0.5, -1, 300, 1e39, np.nan, "<5", "", b"1"]
+        is_new = file not in rows
+        odd = rng.choices(cells, k=rng.choice([2, 2, 3]) if is_new else 2)
+        rows.setdefault(file, []).append((odd, rng.choice(cells)))
+        save_all()
+        if is_new and rng.random() < 0.2:
+            (folder / file).write_bytes((folder / file).read_bytes()[:90])
+        assert before <= read(folder)[1], rows[file]
+
+
+def test_what_does_not_fit_the_example_is_refused_or_named():
+    np.savez("t.npz", x=[1, 0.5, 2], y=["no", "no", "maybe"], site=[*"abc"])
+    for example, why in [((0, ""), "input 1 does not fit"), (([0], ""), "shape"), (0, "one input")]:
+        with pytest.raises(UserError, match=why):
+            read_npz("t.npz", example=example)
+    with private():
+        data = read_npz("t.npz", client="site", example=(0, ""))
+    assert (data.x.tolist(), data.y.tolist(), data.clients) == ([1, 2], ["no", "maybe"], (*"ac",))
+    assert "leaves out 1 example" in data.understood
+
+
+def test_the_site_hears_that_a_folder_of_arrays_needs_an_example():
     np.savez("p1.npz", x=np.eye(2), y=[0, 1])
     assert not read_npz(".").doubts
     with private():
@@ -362,6 +406,24 @@ def test_the_site_hears_that_read_hub_is_not_covered(monkeypatch, tmp_path):
         data = read_hub("t.csv", x="dose", y="ill")
     assert data.doubts
     assert "[dp_sgd] does not cover" in data.understood
+
+
+@pytest.mark.parametrize("place", [0, 1, 3])
+@pytest.mark.parametrize(
+    ("file", "odd"),
+    [("t.csv", odd) for odd in (b'"open,1', b"a,b,1", b"M\xfcller,1", b'"a\nb,0\nc",1,2', b"x")]
+    + [("t.jsonl", odd) for odd in (b'{"text', b"null", b'{"t": "\xfc"}', b'{"t": ["\\ud83d"]}')],
+)
+def test_an_odd_line_among_texts(file, odd, place):
+    rows = [{"text": text, "label": "0"} for text in (" ü", "two\nlines, 1", "three")]
+    head, lines = [], [json.dumps(row).encode() for row in rows]
+    if file == "t.csv":
+        head, lines = [b"text,label"], [" ü,0".encode(), b'"two\nlines, 1",0', b"three,0"]
+    Path(file).write_bytes(b"\n".join([*head, *lines[:place], odd, *lines[place:]]))
+    with private():
+        found = rows_of(Path(file))
+    assert found.cells == rows
+    assert "leaves out 1 row" in found.unreadable.warnings[0]
 
 
 GREY = np.arange(16, dtype=np.uint8).reshape(4, 4)

@@ -16,7 +16,7 @@ from typing import NamedTuple
 import pyarrow as pa
 
 from fluffle.worker.files.reading_summary import format_count
-from fluffle.worker.files.table_formats.csv_records import records_in
+from fluffle.worker.files.table_formats.csv_records import allow_cells_of, records_in
 from fluffle.worker.files.table_formats.sheet import Sheet, header
 from fluffle.worker.files.unreadable import Unreadable
 
@@ -68,7 +68,7 @@ def layout_of(text: bytes, wanted: Sequence[str], delimiters: Sequence[str]) -> 
 def read_lines(source: str, text: bytes, layout: Layout) -> Sheet:
     """Returns the rows of a text in UTF-8. Raises: UserError if it has only other lines."""
     lines = [line.decode() for line in text.splitlines()]
-    csv.field_size_limit(max(csv.field_size_limit(), min(len(text), 2**31 - 1)))
+    allow_cells_of(len(text))
     left_out: Counter[str] = Counter()
     unreadable = Unreadable("line")
     starts: list[int] = []

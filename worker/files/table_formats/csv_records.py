@@ -16,6 +16,11 @@ class Record(NamedTuple):
     cells: list[str]
 
 
+def allow_cells_of(size: int) -> None:
+    """A cell may be as long as its file. The csv module's own limit is 128 kB."""
+    csv.field_size_limit(max(csv.field_size_limit(), min(size, 2**31 - 1)))
+
+
 def records_in(
     text: bytes, delimiter: str, spaced: bool = False, strict: bool = False
 ) -> Iterator[Record]:
@@ -29,8 +34,7 @@ def records_in(
             start += len(content.encode())
             yield content
 
-    # A cell may be as long as the file. The csv module's own limit is 128 kB.
-    csv.field_size_limit(max(csv.field_size_limit(), min(len(text), 2**31 - 1)))
+    allow_cells_of(len(text))
     reader = csv.reader(lines(), delimiter=delimiter, skipinitialspace=spaced, strict=strict)
     while True:
         first_line = line + 1
