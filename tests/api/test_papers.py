@@ -95,6 +95,7 @@ def test_validation_in_the_wrong_place(tmp_path):
             simulate(tmp_path, **{key: pair(7)})
 
 
+@pytest.mark.tensorflow
 def test_a_share_beside_own_validation(said):
     task = fl.keras_task(list, pair(9), pair(8), validation=pair(7))(1, PartitionTable(), 0)
     task.validation_share = 0.3
