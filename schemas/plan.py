@@ -22,7 +22,7 @@ from fluffle.schemas.wire.task_headers import RunTask
 class Plan(PlanTable):
     """How clients train a model: the part of an experiment that is sent with the model."""
 
-    newer = ("assessed_by", "dp_sgd")
+    newer = ("assessed_by", "dp_sgd", "scheduled_rate")
 
     seed: int = Field(ge=0, lt=2**32)
     sends: Literal["delta", "weights"]

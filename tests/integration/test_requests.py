@@ -1,4 +1,4 @@
-"""Statistics and assessments on a real broker, also between this release and 0.6.0."""
+"""Statistics and assessments on a real broker, also between this release and earlier ones."""
 
 import json
 import time
@@ -9,6 +9,7 @@ import pytest
 
 from fluffle.site import audit_log
 from tests.integration.processes import PATIENCE_S, wait_until
+from tests.integration.test_bad_machines import RELEASE_0_7
 from tests.integration.test_earlier_release import Process, checked_out
 from tests.integration.test_studies import wards as wards
 from tests.integration.test_travelling_states import RELEASE_0_6
@@ -172,10 +173,8 @@ def test_a_round_waits_for_a_site_that_measures_another_model(wards):
     assert "4 updates counted" in ends(lead)
 
 
-@pytest.mark.nightly
-@pytest.mark.parametrize("older", ["site", "organiser"])
-def test_either_side_may_have_release_0_6(wards, older, tmp_path, request):
-    release = checked_out(RELEASE_0_6, tmp_path)
+def check_either_side(wards, commit, older, tmp_path, request):
+    release = checked_out(commit, tmp_path)
 
     def earlier(*words):
         process = Process(release, tmp_path, "-".join(words[:2]), *words)
@@ -187,5 +186,23 @@ def test_either_side_may_have_release_0_6(wards, older, tmp_path, request):
     assert "all sites" in ends(at_centre("statistics", "new.toml", *wards.place))
     assert loss(table(wards, start=at_centre)) == 3
     told = [one["type"] for one in logged("sending") if not one["content"].get("refusal")]
-    assert (told.count("statistics"), told.count("assessment")) == (1, 1)
-    assert "assessment" in says("verify", "out", *wards.place)
+    counts = [told.count(kind) for kind in ("statistics", "assessment", "answer")]
+    assert counts == ([1, 1, 0] if commit == RELEASE_0_6 else [0, 0, 2])
+    # Only 0.6.0 needs a model that replaces the run's last one.
+    assert ("assessment" in says("verify", "out", *wards.place)) == (commit == RELEASE_0_6)
+
+
+@pytest.mark.slow
+def test_a_site_of_release_0_7_answers(wards, tmp_path, request):
+    check_either_side(wards, RELEASE_0_7, "site", tmp_path, request)
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("older", ["site", "organiser"])
+def test_either_side_may_have_release_0_6(wards, older, tmp_path, request):
+    check_either_side(wards, RELEASE_0_6, older, tmp_path, request)
+
+
+@pytest.mark.nightly
+def test_an_organiser_of_release_0_7_gets_answers(wards, tmp_path, request):
+    check_either_side(wards, RELEASE_0_7, "organiser", tmp_path, request)
