@@ -14,6 +14,7 @@ from fluffle.worker.data.alignment import description_of
 from fluffle.worker.keras_internals import layers_of, trainable_when_built
 from fluffle.worker.tasks.keras.losses import loss_of
 from fluffle.worker.tasks.task import Task, examples_of
+from fluffle.worker.tasks.training_keys import chosen_keys
 from fluffle.worker.type_aliases import Variable
 
 if TYPE_CHECKING:
@@ -33,7 +34,7 @@ def warn_about_model(task: Task, model: keras.Model, experiment: Experiment) -> 
     """
     _warn_about_logits(task, model)
     _warn_about_optimizer(model, experiment.training)
-    if experiment.dp_sgd is None and "batch_size" not in experiment.training.model_fields_set:
+    if experiment.dp_sgd is None and "batch_size" not in chosen_keys(experiment.training):
         _warn_about_batch_size(task, experiment.training.batch_size)
     if experiment.weights is None:
         _log_frozen(model)
@@ -90,7 +91,7 @@ def _warn_about_optimizer(model: keras.Model, training: TrainingTable) -> None:
     if _parameters(optimizer) == _parameters(RMSprop()):  # the default of compile()
         return
     name = type(optimizer).__name__
-    if "optimizer" in training.model_fields_set and training.optimizer.lower() != name.lower():
+    if "optimizer" in chosen_keys(training) and training.optimizer.lower() != name.lower():
         return
     if not type(optimizer).__module__.startswith("keras."):
         how = f"no setting selects {name}, because it is not in keras.optimizers"
@@ -136,7 +137,7 @@ def _changes(optimizer: Any, training: TrainingTable) -> list[str]:
         if isinstance(value, dict):
             if not has_schedule:
                 found.append(f"training.local_schedule (for its {value['class_name']})")
-        elif name not in stated and name not in training.model_fields_set:
+        elif name not in stated and name not in chosen_keys(training):
             has_key = name == "learning_rate" or (kind.__name__ == "SGD" and name in _OF_SGD)
             place = "training" if has_key else "training.optimizer_parameters"
             found.append(f"{place}.{name} = {_short(value)}")

@@ -85,8 +85,9 @@ class TrainingKeys:
 
     def _warn_about_others(self, read_in_turn: set[str]) -> None:
         read = read_in_turn | self._read_elsewhere
-        for key in self._chosen():
-            if key not in read and key != "version_schedule":
+        unread = chosen_keys(self.table) - read
+        for key in _FOR_THE_TASK:
+            if key in unread and key != "version_schedule":
                 self._warn(
                     f"training.{key} has no effect, because the task's own code does not read it. "
                     f"Use self.training.{key} in train(), or remove the key."
@@ -98,17 +99,15 @@ class TrainingKeys:
                 "self.training.learning_rate. Read the rate in each training."
             )
 
-    def _chosen(self) -> list[str]:
-        """Returns the keys that the user has set."""
-        table = self.table
-        defaults = TrainingTable()
-        # A table from a message or from a sweep's plan has all keys that have an effect.
-        effective = defaults.model_dump(exclude_none=True).keys() - dict(idle_keys(table)).keys()
-        is_whole = table.model_fields_set >= effective
-        named = set() if is_whole else table.model_fields_set
-        return [
-            key
-            for key in _FOR_THE_TASK
-            if getattr(table, key) != getattr(defaults, key)
-            or (key in named and getattr(table, key) is not None)
-        ]
+
+def chosen_keys(table: TrainingTable) -> set[str]:
+    """Returns the keys that the user is known to have set."""
+    defaults = TrainingTable()
+    # A table from a message or from a sweep's plan has all keys that have an effect.
+    effective = defaults.model_dump(exclude_none=True).keys() - dict(idle_keys(table)).keys()
+    named = set() if table.model_fields_set >= effective else table.model_fields_set
+    return {
+        key
+        for key, value in table
+        if value != getattr(defaults, key) or (key in named and value is not None)
+    }
