@@ -90,7 +90,7 @@ def of_run() -> bool | None:
         return _process.of_run
     began = _resolve_default(_preferred_setting())
     if conflicts_with(_preferred_setting()):
-        _log.info(
+        _log.warning(
             f"This run began with oneDNN {_word(began)}, but this process has already imported "
             f"TensorFlow with oneDNN {_word(not began)}. The last digits of further results may "
             f"differ. To avoid this, start Python with {VARIABLE}={int(bool(began))}."
