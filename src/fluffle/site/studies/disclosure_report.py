@@ -368,8 +368,16 @@ def _sent_lines(own: StudyDisclosures, without_study: StudyDisclosures) -> Itera
 
 
 def _quoted(texts: Counter[str]) -> Iterator[str]:
+    """Single words, such as a table's categories, share a line."""
+    words = []
     for text, count in texts.items():
-        yield f'  "{text}"' if count == 1 else f'  "{text}" ({count:,} times)'
+        quoted = f'"{text}"' if count == 1 else f'"{text}" ({count:,} times)'
+        if text.isalnum():
+            words.append(quoted)
+        else:
+            yield f"  {quoted}"
+    if words:
+        yield f"  {', '.join(words)}"
 
 
 def _isolation(starts: Counter[bool]) -> str:
