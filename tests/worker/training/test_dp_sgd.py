@@ -216,6 +216,37 @@ def test_a_model_need_not_take_zeros(engine: str, caplog: Any) -> None:
     assert "noise alone" not in caplog.text
 
 
+@pytest.mark.parametrize("function", ["softmax", "round", "relu"])
+def test_a_site_refuses_a_model_only_if_no_weights_give_a_gradient(
+    engine: str, function: str, caplog: Any
+) -> None:
+    def model(_: Any) -> Any:
+        """It begins with zeros, at which a ReLU has no gradient."""
+        if engine == "torch":
+            import torch
+
+            layer = torch.nn.Linear(3, 1, bias=False)
+            torch.nn.init.zeros_(layer.weight)
+            axes = [1] * (function == "softmax")
+            layer.register_forward_hook(lambda *call: getattr(torch, function)(call[2], *axes))
+            return layer
+        import keras
+
+        layer = keras.layers.Dense(1, use_bias=False, kernel_initializer="zeros")
+        inputs = keras.Input((3,))
+        return keras.Model(inputs, getattr(keras.ops, function)(layer(inputs)))
+
+    task = task_of(engine, fl.Examples(X, np.ones((40, 1), np.float32)), 1, model=model)
+    plan = Plan.of(experiment_of(task), "delta")
+    with reading_context(at_site=True):
+        if function == "relu":
+            assert not flat(make_tried_trainer(plan).initial()).any()
+            assert "with the model's first weights" in caplog.text
+        else:
+            with pytest.raises(UserError, match=r"even with random weights|^no gradient"):
+                make_tried_trainer(plan)
+
+
 @pytest.mark.parametrize("with_gradient", [0, 1])
 def test_a_site_warns_if_no_patient_has_a_gradient(
     engine: str, with_gradient: int, caplog: Any

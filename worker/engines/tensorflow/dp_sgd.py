@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from functools import cached_property, partial
 from typing import Any
 
@@ -27,7 +27,13 @@ from fluffle.worker.tasks.keras.clone import fixed_batch_size
 from fluffle.worker.tasks.per_client_metrics import Indices
 from fluffle.worker.training.algorithms.base import Batch
 from fluffle.worker.training.dp_sgd.checks import changed_weight, one_class, unsupported
-from fluffle.worker.training.dp_sgd.trainer import BLANK, NORM_MARGIN, DpSgdTrainer, made_up
+from fluffle.worker.training.dp_sgd.trainer import (
+    BLANK,
+    MADE_UP,
+    NORM_MARGIN,
+    DpSgdTrainer,
+    made_up,
+)
 from fluffle.worker.training.interface import Job, TrainingResult
 from fluffle.worker.training.keras.building import BUILDING
 from fluffle.worker.training.keras.local_state import recurrent_states
@@ -102,6 +108,19 @@ class TensorFlowDpSgdTrainer(DpSgdTrainer, TensorFlowTrainer):
     def _descend(self, sums: list[Tensor], factor: float) -> None:
         call_unchecked(self._optimise, [*sums, tf.constant(factor, tf.float32)])
 
+    @contextmanager
+    def _other_weights(self, values: list[Tensor]) -> Iterator[None]:
+        def assign(tensors: list[Tensor]) -> None:
+            for weight, one in zip(self._parameters, tensors, strict=True):
+                weight.assign(tf.cast(tf.reshape(one, weight.shape), weight.dtype))
+
+        before = [weight.numpy() for weight in self._parameters]
+        assign(values)
+        try:
+            yield
+        finally:
+            assign(before)
+
     def _check_outputs(self) -> None:
         check_last_layer(self._model)
         takes_classes = keras_function_name(self._model.loss).endswith("categorical_crossentropy")
@@ -163,8 +182,8 @@ class TensorFlowDpSgdTrainer(DpSgdTrainer, TensorFlowTrainer):
             def differentiate(rows: Tensor, seeds: Tensor) -> Any:
                 taken = self._take(tf.maximum(rows, 0))
                 parts = tf.cond(
-                    rows[0] == BLANK,
-                    lambda: tf.nest.map_structure(tf.zeros_like, taken),
+                    rows[0] <= BLANK,
+                    lambda: tf.nest.map_structure(partial(_made_up_like, rows), taken),
                     lambda: taken,
                 )
                 return map_rows(partial(of_row, patches=patches), (parts, seeds))
@@ -248,6 +267,15 @@ def _index_checks(graph: tf.Graph) -> list[tf.Operation]:
         tf.Assert(tf.reduce_all(places < tf.cast(count, places.dtype)), ["an index is too large"])
         for _, places, count in sums
     ]
+
+
+def _made_up_like(rows: Tensor, part: Tensor) -> Tensor:
+    """Does what ``made_up`` does, for rows and shapes that only the running graph knows."""
+    if part.dtype == tf.string:
+        return tf.zeros_like(part)
+    bits = tf.gather(made_up(MADE_UP, [3]).astype(np.float32), BLANK - rows)
+    values = tf.gather(bits, tf.range(tf.size(part[0])) % 3, axis=1)
+    return tf.ensure_shape(tf.cast(tf.reshape(values, tf.shape(part)), part.dtype), part.shape)
 
 
 def _check_model(model: keras.Model) -> None:

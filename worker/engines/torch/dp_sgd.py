@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import warnings
-from collections.abc import Mapping
-from contextlib import AbstractContextManager, nullcontext, suppress
+from collections.abc import Iterator, Mapping
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from functools import cached_property, partial
 from typing import Any
 
@@ -172,7 +172,7 @@ class TorchDpSgdTrainer(DpSgdTrainer, TorchTrainer):
     def _row(self, row: int) -> TorchBatch:
         """``collate`` and ``augment`` get single rows, because they may pad or mix a batch."""
         rows = np.array([row])
-        batch = _made_up_batch(self._blank) if row == BLANK else self._examples.take(rows)
+        batch = _made_up_batch(self._blank, rows) if row <= BLANK else self._examples.take(rows)
         return self._augmented(1, batch)[1]
 
     def _forget_rows(self) -> None:
@@ -207,7 +207,7 @@ class TorchDpSgdTrainer(DpSgdTrainer, TorchTrainer):
         self._forget_rows()
         batches: list[Any]
         are_arrays = self._examples.items is None and type(self.task).augment is TorchTask.augment
-        if are_arrays and rows[0] != BLANK:
+        if are_arrays and rows[0] > BLANK:
             batches = [self._examples.take(rows)]
             stacked = [map_structure(lambda t: t[:, None], one) for one in _parts(batches[0])]
         else:
@@ -260,6 +260,19 @@ class TorchDpSgdTrainer(DpSgdTrainer, TorchTrainer):
         for weight, total in zip(self._parameters, sums, strict=True):
             weight.grad = (total * factor).view(weight.shape).to(weight.dtype)
         self._optimizer.apply(partial(self._adjust_gradients, self._context))
+
+    @contextmanager
+    def _other_weights(self, values: list[Tensor]) -> Iterator[None]:
+        def assign(tensors: list[Tensor]) -> None:
+            for weight, one in zip(self._parameters, tensors, strict=True):
+                weight.detach().copy_(one.reshape(weight.shape))
+
+        before = [weight.detach().clone() for weight in self._parameters]
+        assign(values)
+        try:
+            yield
+        finally:
+            assign(before)
 
     def _labels_are_targets(self) -> bool:
         """A step that counts its own targets may have a label only for the partition."""

@@ -16,7 +16,6 @@ from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, closing, nullcontext
 from dataclasses import replace
 from functools import cached_property
-from itertools import chain
 
 import numpy as np
 
@@ -53,7 +52,7 @@ _log = logging.getLogger(__name__)
 #: The number of the blank row, which has zeros in place of all values, and belongs to no patient.
 BLANK = -1
 #: Further rows without a patient have the numbers below it. See ``made_up``.
-_MADE_UP = BLANK - np.arange(8, dtype=np.int32)
+MADE_UP = BLANK - np.arange(8, dtype=np.int32)
 #: It is added to each norm, because the squares of a tiny gradient are rounded to zero.
 NORM_MARGIN = 1e-6
 #: The default of ``training.micro_batch_size``. Each call of vmap costs some milliseconds.
@@ -68,6 +67,9 @@ _TRIED_ROWS = 6
 _TRIED_LABELS = 10
 #: A correct loss, such as a hinge, can be flat for most patients.
 _TRIED_IF_FLAT = 100
+_IF_FLAT = "Check that the loss of a batch of one example changes with the model's output."
+#: Large weights can saturate an activation, and small ones can let a deep gradient vanish.
+_RANDOM_SCALES = (0.1, 1.0, 0.01) * 2
 _UNITS = {
     "group": "each group of the data, such as a patient, with all its rows",
     "row": "each row, as the data have no groups. A person with several rows is less protected",
@@ -113,7 +115,7 @@ class DpSgdTrainer(ModelTrainer):
         """Returns for each weight a float32 matrix, with the sum of each owner's rows' gradients,
         or what the engine has in its place.
 
-        rows: those of patients, or only ``BLANK``. owners: for each row, ascending from 0.
+        rows: those of patients, or a single made-up one. owners: for each row, ascending from 0.
         """
 
     @abstractmethod
@@ -133,6 +135,10 @@ class DpSgdTrainer(ModelTrainer):
     @abstractmethod
     def _descend(self, sums: list[Tensor], factor: float) -> None:
         """Apply one step of the optimizer, with the gradients ``factor * sums``."""
+
+    @abstractmethod
+    def _other_weights(self, values: list[Tensor]) -> AbstractContextManager[object]:
+        """Returns a context in which the trained weights have these flat values."""
 
     @abstractmethod
     def _trial_loss(self, rows: Indices) -> float:
@@ -162,7 +168,7 @@ class DpSgdTrainer(ModelTrainer):
         """Check the loss with made-up rows, so that a site's refusal tells nothing of its data."""
         with self.guarded():
             self._check_outputs()
-            check_single_rows_count(self._trial_loss, _MADE_UP)
+            check_single_rows_count(self._trial_loss, MADE_UP)
         examples = examples_of(self.task, "dataset")
         is_whole = getattr(examples.y, "dtype", None) == np.int64
         if is_whole and description_of(examples).classes == () and not self._converts_targets():
@@ -197,7 +203,7 @@ class DpSgdTrainer(ModelTrainer):
 
         The organiser sees whether a site trains. So a site refuses only if the blank row fails,
         and then a single working patient lets it train, as a model need not take zeros.
-        Gradients of zero are no reason to refuse, because a run may begin with other weights.
+        Gradients of zero may be due to the first weights, and a run may begin with others.
         """
         blank = self._norm_of(BLANK)
         blank_works = not isinstance(blank, Exception)
@@ -213,15 +219,32 @@ class DpSgdTrainer(ModelTrainer):
             if sends_nothing() or not (blank_works and is_at_site()):
                 raise UserError(problem) from found
             _log.warning(f"{problem} The site still trains, because a refusal would show its data.")
-        elif not found:
-            norms = chain([blank], map(self._norm_of, self._shuffled_firsts[:_TRIED_IF_FLAT]))
-            if all(isinstance(one, Exception) or not one for one in norms):
-                _log.warning(
-                    "[dp_sgd] may spend its epsilon on noise alone: with the model's first "
-                    "weights, the gradient of each tried example is exactly zero. Check that the "
-                    "loss of a batch of one example changes with the model's output."
-                )
+        elif not found and self._has_no_gradient():
+            self._check_random_weights()
+            _log.warning(
+                "[dp_sgd] may spend its epsilon on noise alone: with the model's first weights, "
+                f"the gradient of each tried example is exactly zero. {_IF_FLAT}"
+            )
         self._blank_works = blank_works
+
+    def _has_no_gradient(self) -> bool:
+        norms = map(self._norm_of, [BLANK, *self._shuffled_firsts[:_TRIED_IF_FLAT]])
+        return all(isinstance(one, Exception) or not one for one in norms)
+
+    def _check_random_weights(self) -> None:
+        """Raises: UserError if random weights give no gradient either, as with a rounded output."""
+        rng = np.random.default_rng(0)
+        for scale in _RANDOM_SCALES:
+            vector = scale * rng.standard_normal(sum(self._sizes), np.float32)
+            with self._other_weights(self._on_device(vector)):
+                # If made-up rows have a gradient, a refusal would show something of the patients.
+                norms = map(self._norm_of, MADE_UP.tolist())
+                if any(norm != 0 for norm in norms) or not self._has_no_gradient():
+                    return
+        raise UserError(
+            "[dp_sgd] would train on noise alone: even with random weights, the gradient of each "
+            f"tried example is exactly zero. {_IF_FLAT}"
+        )
 
     def _norm_of(self, row: int) -> float | Exception:
         """Returns the norm of this row's gradient, or why a step would leave its patient out."""
