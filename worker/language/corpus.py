@@ -16,6 +16,7 @@ from fluffle.worker.data.client_data import ClientData
 from fluffle.worker.data.declared_classes import encode_classes
 from fluffle.worker.data.partitions import sample_per_owner
 from fluffle.worker.files.reading_summary import format_classes, format_count, line
+from fluffle.worker.files.table_parsing.name_warnings import without_point_zero
 from fluffle.worker.language import tokenisation
 from fluffle.worker.language.columns import (
     ChatColumns,
@@ -212,6 +213,8 @@ class Reader:
             declared = rows.classes.get(group)
             of_model = align_labels(self.of_model, declared or {*names.tolist()})
             known = self.classes or of_model or declared
+            if self.classes:  # one gap makes pandas write all labels as floats
+                names = without_point_zero(names, {*map(str, self.classes)})
             y, classes = encode_classes(names, known, rows.source, target=group)
         whose = names_in(self.client) if self.client else None
         return ClientData.by_name(np.array(kept), y, whose, rows.source, classes)

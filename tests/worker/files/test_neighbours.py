@@ -14,6 +14,7 @@ from functools import partial
 from pathlib import Path
 
 import numpy as np
+import pandas as pd
 import pyarrow as pa
 import pytest
 from PIL import Image
@@ -216,6 +217,19 @@ def test_a_gap_makes_pandas_write_fractions(mark):
         check_neighbours(
             partial(read, "t.csv"), lambda: Path("t.csv").write_text(head + with_gaps), 8
         )
+
+
+@pytest.mark.parametrize("ending", ["csv", "parquet"])
+@pytest.mark.parametrize("first", [10**9, 10**14, 3 * 10**15])
+def test_a_gap_among_long_identifiers(ending, first):
+    rows = [{"patient": first + n, "dose": n, "sex": "f", "ill": n % 2} for n in range(30)]
+
+    def write(*more):
+        getattr(pd.DataFrame([*rows, *more]), f"to_{ending}")(f"t.{ending}", index=False)
+
+    for read in READERS.values():
+        write()
+        check_neighbours(partial(read, f"t.{ending}"), lambda: write({"dose": 1, "ill": 0}), 30)
 
 
 def test_an_odd_patient_without_a_header():

@@ -54,3 +54,13 @@ def test_a_site_reads_each_row_alone(tiny: Path, usual: Any, odd: Any, arguments
     expected = read(usual, usual)
     with reading_context(at_site=True, by_patient=True):
         assert read(usual, usual, odd) == read(odd, usual, usual) == expected
+
+
+@pytest.mark.parametrize("writer", ["csv", "json", "parquet"])
+def test_a_missing_label_costs_only_its_row(tiny: Path, tmp_path: Path, writer: str) -> None:
+    frame = pytest.importorskip("pandas").DataFrame({"text": [*"abc"], "label": [1, None, 0]})
+    file = tmp_path / f"t.{writer}"
+    getattr(frame, f"to_{writer}")(file, **{"orient": "records"} if writer == "json" else {})
+    with reading_context(at_site=True, by_patient=True):
+        task: Any = fl.language_task(tiny, file, test=file, classes=[0, 1])
+        assert task.read.texts("dataset").data.y.tolist() == [1, 0]

@@ -125,7 +125,9 @@ class SingleCells:
 
         def read(cell: str) -> str:
             word = cell_parsing.normalise_text(cell.replace("\0", ""))
-            if len(word) > _LONGEST_NAME or SHORTENED.fullmatch(word) or not names_a_group(word):
+            # One gap makes pandas write all names as floats, which are exact up to 2**53.
+            is_cut = SHORTENED.fullmatch(word) and not (_WHOLE.match(word) and float(word) < 2**53)
+            if len(word) > _LONGEST_NAME or is_cut or not names_a_group(word):
                 raise UserError(f"{word!r} identifies nobody")
             return _WHOLE.sub(r"\1", word)
 
