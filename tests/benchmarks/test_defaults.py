@@ -36,7 +36,7 @@ def test_the_default_keeps_up_with_rounds_if_clients_compress_and_leave(script, 
 
 @pytest.mark.nightly
 @pytest.mark.tensorflow
-@pytest.mark.parametrize(("row", "of_rounds"), enumerate([84.6, 90.5, 79.7]))
+@pytest.mark.parametrize(("row", "of_rounds"), [*enumerate([84.6, 90.5, 79.7])])
 def test_the_default_does_not_swing_with_many_clients(script, tmp_path, row, of_rounds):
     """of_rounds: from ``equal_work.py plain``."""
     equal_work = script("equal_work")

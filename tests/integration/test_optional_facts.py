@@ -66,7 +66,7 @@ def check_stragglers(folder: Path, **how: Any) -> None:
     assert len(epochs) == 4
     assert set(epochs) <= {1, 2}
     with open_ledger(folder) as ledger:
-        assert len(ledger.optional_facts()) == 4
+        assert sum("straggler_epochs" in one for one in ledger.optional_facts().values()) == 4
 
 
 @pytest.mark.slow

@@ -241,7 +241,7 @@ def test_a_clients_own_model_can_be_exported(
     for client in ("0", "1"):
         result = export(tmp_path, "--client", client)
         assert result.exit_code == 0, result.output
-        models.append(keras.models.load_model(result.output.strip()))
+        models.append(keras.models.load_model(result.stdout.strip()))
     # Then the heads are their own, and all else is the run's
     ledger = LedgerReader(tmp_path)
     for client, model in enumerate(models):
