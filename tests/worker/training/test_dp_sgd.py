@@ -247,6 +247,26 @@ def test_a_site_refuses_a_model_only_if_no_weights_give_a_gradient(
                 make_tried_trainer(plan)
 
 
+def test_a_penalty_does_not_hide_that_the_examples_have_no_effect(engine: str) -> None:
+    def model(_: Any) -> Any:
+        if engine == "torch":
+            import torch
+
+            layer = torch.nn.Linear(3, 1)
+            layer.register_forward_hook(lambda own, _, y: y.round() + own.weight.pow(2).sum())
+            return layer
+        import keras
+
+        inputs = keras.Input((3,))
+        layer = keras.layers.Dense(1, kernel_regularizer="l2")
+        return keras.Model(inputs, keras.ops.softmax(layer(inputs)))
+
+    data = fl.Examples(X, Y[:, None].astype(np.float32))
+    task = task_of(engine, data, 1, model=model, loss=staticmethod(lambda a, b: a + b))
+    with reading_context(at_site=True), pytest.raises(UserError, match="the same gradient"):
+        make_tried_trainer(Plan.of(experiment_of(task), "delta"))
+
+
 @pytest.mark.parametrize("with_gradient", [0, 1])
 def test_a_site_warns_if_no_patient_has_a_gradient(
     engine: str, with_gradient: int, caplog: Any

@@ -219,43 +219,63 @@ class DpSgdTrainer(ModelTrainer):
             if sends_nothing() or not (blank_works and is_at_site()):
                 raise UserError(problem) from found
             _log.warning(f"{problem} The site still trains, because a refusal would show its data.")
-        elif not found and self._has_no_gradient():
+        elif found == (blank if blank_works else 0) and self._has_one_gradient([BLANK]):
             self._check_random_weights()
             _log.warning(
                 "[dp_sgd] may spend its epsilon on noise alone: with the model's first weights, "
-                f"the gradient of each tried example is exactly zero. {_IF_FLAT}"
+                f"the gradient of each tried example is {'the same' if found else 'exactly zero'}. "
+                + _IF_FLAT
             )
         self._blank_works = blank_works
 
-    def _has_no_gradient(self) -> bool:
-        norms = map(self._norm_of, [BLANK, *self._shuffled_firsts[:_TRIED_IF_FLAT]])
-        return all(isinstance(one, Exception) or not one for one in norms)
+    def _has_one_gradient(self, made_up_rows: list[int]) -> bool:
+        """Returns whether these rows and the tried patients all have the same gradient, unless they
+        fail. It is then zero, or that of a penalty on the weights.
+        """
+        first = None
+        for row in [*made_up_rows, *self._shuffled_firsts[:_TRIED_IF_FLAT]]:
+            if isinstance(found := self._clipped_gradient(row), Exception):
+                continue
+            norm, parts = found
+            own = np.append(self._concatenated(parts), np.float32(norm))
+            first = own if first is None else first
+            if not np.array_equal(own, first):
+                return False
+        return True
 
     def _check_random_weights(self) -> None:
-        """Raises: UserError if random weights give no gradient either, as with a rounded output."""
+        """Raises: UserError if the examples have no effect with random weights either, as with a
+        rounded output. This must hold for made-up rows too, so that the patients are not the cause.
+        """
         rng = np.random.default_rng(0)
+        rows = MADE_UP.tolist()
         for scale in _RANDOM_SCALES:
             vector = scale * rng.standard_normal(sum(self._sizes), np.float32)
             with self._other_weights(self._on_device(vector)):
-                # If made-up rows have a gradient, a refusal would show something of the patients.
-                norms = map(self._norm_of, MADE_UP.tolist())
-                if any(norm != 0 for norm in norms) or not self._has_no_gradient():
+                fails = any(isinstance(self._norm_of(row), Exception) for row in rows)
+                if fails or not self._has_one_gradient(rows):
                     return
         raise UserError(
-            "[dp_sgd] would train on noise alone: even with random weights, the gradient of each "
-            f"tried example is exactly zero. {_IF_FLAT}"
+            "[dp_sgd] would train on noise alone: even with random weights, all tried examples "
+            f"have the same gradient. {_IF_FLAT}"
         )
 
     def _norm_of(self, row: int) -> float | Exception:
         """Returns the norm of this row's gradient, or why a step would leave its patient out."""
+        found = self._clipped_gradient(row)
+        return found if isinstance(found, Exception) else found[0]
+
+    def _clipped_gradient(self, row: int) -> tuple[float, list[Tensor]] | Exception:
+        """Returns the norm of this row's gradient, and the gradient with a norm of at most 1."""
         try:
             gradients = self._gradients(np.array([row]), np.zeros(1, np.int32))
         except Exception as error:
             return error
         sums = self._on_device(np.zeros(sum(self._sizes), np.float32))
-        _, norms = self._add_clipped(sums, gradients, np.ones(1, np.float32))
-        norm = float(self._concatenated([norms])[0])
-        return norm if math.isfinite(norm) else FloatingPointError("the gradient is not finite")
+        sums, norms = self._add_clipped(sums, gradients, np.ones(1, np.float32))
+        if not math.isfinite(norm := float(self._concatenated([norms])[0])):
+            return FloatingPointError("the gradient is not finite")
+        return norm, sums
 
     def _labels_are_targets(self) -> bool:
         """Returns whether the loss is about an example's one label."""
