@@ -48,7 +48,8 @@ def test_a_real_model_learns_an_answer_and_peft_loads_it(tmp_path: Path) -> None
     # Then it gives their answer, also with peft alone, and the folder does not have the base
     assert run.generate(question) == "Mrs Clover"
     assert answer_of(peft.PeftModel.from_pretrained(base, run.folder / "adapter")) == "Mrs Clover"
-    assert sum(file.stat().st_size for file in run.folder.rglob("*")) < 20e6
+    of_base = sum(weight.nbytes for weight in base.parameters())
+    assert sum(file.stat().st_size for file in run.folder.rglob("*")) < of_base / 10
 
 
 @pytest.mark.network
