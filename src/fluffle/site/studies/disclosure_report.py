@@ -356,6 +356,8 @@ def _sent_lines(own: StudyDisclosures, without_study: StudyDisclosures) -> Itera
     yield from _quoted(own.texts)
     yield f"held back by the policy: {own.withheld or 'none'}"
     others = [f"{_KINDS[kind]}: {sent.count:,}" for kind, sent in without_study.sent.items()]
+    if without_study.withheld:
+        others.append(f"held back by the policy: {without_study.withheld:,}")
     if others:
         yield f"Messages whose lines name no study, such as refusals: {'; '.join(others)}."
     if without_study.texts:
