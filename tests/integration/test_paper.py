@@ -63,6 +63,10 @@ def test_one_approval_covers_a_sweep_that_is_killed_and_a_late_validator(federat
     again = centre.start(*sweep, GRID)
     assert again.wait() == 0, again.output
     assert len(fl.Sweep("s").runs) == 4
+    # And only the study's table, which hides small counts, is offered for a paper
+    assert ("study table" in again.output, "--format latex" in again.output) == (True, False)
+    plain = centre.start("results", "s", "--format=latex")
+    assert (plain.wait(), "does not hide" in plain.output) == (0, True)
     for run in fl.Sweep("s"):
         own = rows[(rows.site != "c") & (rows.fold != run.experiment.task.fold)]
         weights = trained(own, run.experiment.training.learning_rate, 3)

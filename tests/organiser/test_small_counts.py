@@ -274,3 +274,20 @@ def test_the_accuracy_of_a_fold_gives_no_small_count(tmp_path, wrong, is_shown):
     store(tmp_path, a=summary(10, [np.arange(300) < 100]))
     rows = rows_of(study(tmp_path, folds, "accuracy"))
     assert [row["value"] is not None for row in rows] == [True] * 3 + [is_shown] * 3
+
+
+@pytest.mark.parametrize("names", ["a", "ab"])
+def test_a_fold_with_one_outcome_looks_like_one_without(tmp_path, names):
+    whose = np.arange(200)
+    scores = np.random.default_rng(0).normal(size=200)
+
+    def gaps(*ill):
+        truth = np.isin(whose, ill)
+        sites = {name: (scores, truth if name == "a" else whose < 80, whose) for name in names}
+        folder = tmp_path / str(ill[0])
+        folder.mkdir()
+        store(folder, a=summary(5, [truth]))
+        lines = study(folder, in_folds(sites, 2, policy_with()), "auc").printed_lines
+        return [(one.name, one.notes, one.estimate and bool(one.estimate.error)) for one in lines]
+
+    assert gaps(0, 1, 3, 5) == gaps(7, 1, 3, 5)

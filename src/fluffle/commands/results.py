@@ -62,9 +62,14 @@ def results(
     if over_seeds or is_printed:
         made.warn_of_unlike(rows)
     text_of = made.caption_of(rows, Run(rows[0]["run"]), over_seeds) if caption else ""
-    deciding = made.deciding_columns(
-        rows, (Run(row["run"]).experiment for row in rows if is_printed)
-    )
+    experiments = [Run(row["run"]).experiment for row in rows if is_printed]
+    deciding = made.deciding_columns(rows, experiments)
+    if any(one.residents for one in experiments):
+        typer.echo(
+            "This table does not hide the sites' small counts, which an accuracy can give away. "
+            "For a publication, use fluffle study table.",
+            err=True,
+        )
     rows = made.with_baselines(rows)
     if over_seeds:
         rows = made.over_seeds(rows, made.settings_in(rows))

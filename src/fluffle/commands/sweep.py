@@ -342,7 +342,9 @@ def _print(done: Sweep, target: float | None) -> None:
         console.print(f"model   {run.folder}", soft_wrap=True)
     wanted = () if target is None else ("--target", str(target))
     paper = ("--over-seeds", "--format", "latex", "--caption")
-    console.print(f"paper   {shell_command('results', folder, *paper, *wanted)}", soft_wrap=True)
+    if not any(one.residents for one in done.plan.experiments):  # it hides no small counts
+        command = shell_command("results", folder, *paper, *wanted)
+        console.print(f"paper   {command}", soft_wrap=True)
     if any(one.residents or one.validators for one in done.plan.experiments):
         broker = " --broker …" if done.plan.experiments[0].residents else ""
         console.print(f"sites   {shell_command('study', 'table', folder)}{broker}", soft_wrap=True)

@@ -27,10 +27,12 @@ from fluffle.organiser.study_table.secondary_metrics import (
 from fluffle.organiser.study_table.small_counts import (
     MASKS,
     MISTAKES,
+    Answer,
     is_ratio_with,
     small_parts,
     small_parts_of_folds,
     withheld_counts,
+    without_auc_of_one,
     without_small_shares,
 )
 from fluffle.organiser.study_table.stored_patients import answers_in
@@ -127,7 +129,7 @@ class StudyResult:
         lines = []
         for is_external in (False, True):
             sites = {
-                name: [without_small_shares(one, answers.get(name)) for one in own]
+                name: [_printable(one, answers.get(name)) for one in own]
                 for name, own in self._sites.items()
                 if self._validates(name) == is_external
             }
@@ -318,6 +320,10 @@ class StudyResult:
     def _counted(self, one: Findings) -> int:
         """Returns the number of examples that have a value of the metric."""
         return max(1, round(one.examples * one.metrics.get(self.metric + DEFINED, 1)))
+
+
+def _printable(one: Findings, answer: Answer) -> Findings:
+    return without_auc_of_one(without_small_shares(one, answer), answer)
 
 
 def _in_folds(count: int, total: int) -> str:

@@ -131,6 +131,17 @@ def without_small_shares(one: Findings, answer: Answer) -> Findings:
     return one.model_copy(update={"ratios": ratios, "why_no_ratios": why})
 
 
+def without_auc_of_one(one: Findings, answer: Answer) -> Findings:
+    """An AUC needs one patient with each outcome, and its interval needs two. So an AUC without
+    this interval is dropped, as if nobody had the outcome.
+    """
+    hides_one = answer.min_count > 1 if isinstance(answer, PatientSummary) else is_tiny(answer)
+    if not (hides_one and one.has_scores and one.patients is not None) or "auc" in one.errors:
+        return one
+    metrics = {name: value for name, value in one.metrics.items() if name != "auc"}
+    return one.model_copy(update={"metrics": metrics})
+
+
 def is_tiny(answer: str | None) -> bool:
     """Returns whether a site may be too small for a table, so that any of its counts may be small.
 
