@@ -358,3 +358,13 @@ def test_a_studys_report_counts_the_updates_of_earlier_logs(tmp_path, has_study)
     assert report.parts["privacy budget"][0].startswith(f"This study has epsilon {epsilon:.3g} ")
     assert "The last run, second," in report.parts["privacy budget"][0]
     assert ("1 more update" if has_study else "may be too low") in report.facts["other logs"]
+
+
+def test_a_report_counts_what_was_withheld_before_a_run_had_a_study(tmp_path):
+    code = {"task": "site.py:Site", "files": {"site.py": ""}}
+    study = Study(name="s", purpose="p", settings=site_settings(private()), **code)
+    site = Federation(tmp_path, {"dp_sgd": {"epsilon": 9.0}})
+    site.log.add("withheld", type="client-failed", run_id="unread", why="the policy")
+    kept = StoredStudy(study.sha256, study, 0.0, None)
+    report = disclosure_report(kept, "lab", [], site.policy, site.report())
+    assert "held back by the policy: 1." in " ".join(report.parts["what has left the site"])

@@ -44,6 +44,7 @@ def check_private_run(engine: Engine, plan: Plan, experiment: Experiment) -> Non
         engine.check(task, experiment)
         trainer.prepare_steps()
         trainer.check_values()
+        trainer.check_random_weights()
 
 
 def site_trainer(engine: Engine, plan: Plan) -> LocalTrainer:
@@ -57,6 +58,7 @@ def site_trainer(engine: Engine, plan: Plan) -> LocalTrainer:
     trainer.check_data_source()
     trainer.prepare_steps()
     trainer.check_loss()
+    trainer.check_random_weights()
     try:
         with trainer.guarded():
             engine.make_tried_trainer(plan)

@@ -267,6 +267,16 @@ def test_a_penalty_does_not_hide_that_the_examples_have_no_effect(engine: str) -
         make_tried_trainer(Plan.of(experiment_of(task), "delta"))
 
 
+def test_a_class_weight_from_the_batch_is_refused(engine: str) -> None:
+    def of(out: Any, y: Any) -> Any:  # for a single row, it is 0 or NaN
+        return out * y * ((1 - y) / y)
+
+    loss = staticmethod(of if engine == "torch" else lambda y, out: of(out, y))
+    task = task_of(engine, fl.Examples(X, Y[:, None].astype(np.float32)), 1, loss=loss)
+    with reading_context(at_site=True), pytest.raises(UserError, match="gradient, or fail"):
+        make_tried_trainer(Plan.of(experiment_of(task), "delta"))
+
+
 @pytest.mark.parametrize("with_gradient", [0, 1])
 def test_a_site_warns_if_no_patient_has_a_gradient(
     engine: str, with_gradient: int, caplog: Any

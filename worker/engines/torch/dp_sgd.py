@@ -270,7 +270,8 @@ class TorchDpSgdTrainer(DpSgdTrainer, TorchTrainer):
         before = [weight.detach().clone() for weight in self._parameters]
         assign(values)
         try:
-            yield
+            with on_one_core(), temporary_seed(self.plan.seed), torch.enable_grad():
+                yield
         finally:
             assign(before)
 

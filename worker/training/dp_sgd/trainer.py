@@ -68,8 +68,8 @@ _TRIED_LABELS = 10
 #: A correct loss, such as a hinge, can be flat for most patients.
 _TRIED_IF_FLAT = 100
 _IF_FLAT = "Check that the loss of a batch of one example changes with the model's output."
-#: Large weights can saturate an activation, and small ones can let a deep gradient vanish.
-_RANDOM_SCALES = (0.1, 1.0, 0.01) * 2
+#: Large weights can saturate an activation, and small ones may not reach the margin of a hinge.
+_RANDOM_SCALES = (0.1, 1.0, 0.01, 1000.0) * 2
 _UNITS = {
     "group": "each group of the data, such as a patient, with all its rows",
     "row": "each row, as the data have no groups. A person with several rows is less protected",
@@ -101,6 +101,8 @@ class DpSgdTrainer(ModelTrainer):
         self._logged: dict[str, int] = {}
         #: Whether the blank row has a finite gradient. None until the trial has passed.
         self._blank_works: bool | None = None
+        #: Whether no tried example changes the gradient at the first weights.
+        self._begins_flat = False
         super().__init__(plan, *of_engine)
 
     @abstractmethod
@@ -220,7 +222,7 @@ class DpSgdTrainer(ModelTrainer):
                 raise UserError(problem) from found
             _log.warning(f"{problem} The site still trains, because a refusal would show its data.")
         elif found == (blank if blank_works else 0) and self._has_one_gradient([BLANK]):
-            self._check_random_weights()
+            self._begins_flat = True
             _log.warning(
                 "[dp_sgd] may spend its epsilon on noise alone: with the model's first weights, "
                 f"the gradient of each tried example is {'the same' if found else 'exactly zero'}. "
@@ -243,22 +245,26 @@ class DpSgdTrainer(ModelTrainer):
                 return False
         return True
 
-    def _check_random_weights(self) -> None:
+    def check_random_weights(self) -> None:
         """Raises: UserError if the examples have no effect with random weights either, as with a
         rounded output. This must hold for made-up rows too, so that the patients are not the cause.
         """
+        if not self._begins_flat:
+            return
         rng = np.random.default_rng(0)
-        rows = MADE_UP.tolist()
+        takes_made_up = False
         for scale in _RANDOM_SCALES:
             vector = scale * rng.standard_normal(sum(self._sizes), np.float32)
             with self._other_weights(self._on_device(vector)):
-                fails = any(isinstance(self._norm_of(row), Exception) for row in rows)
-                if fails or not self._has_one_gradient(rows):
+                rows = [row for row in MADE_UP.tolist() if isinstance(self._norm_of(row), float)]
+                takes_made_up |= len(rows) > 1
+                if not self._has_one_gradient(rows):
                     return
-        raise UserError(
-            "[dp_sgd] would train on noise alone: even with random weights, all tried examples "
-            f"have the same gradient. {_IF_FLAT}"
-        )
+        if takes_made_up:
+            raise UserError(
+                "[dp_sgd] would train on noise alone: even with random weights, all tried examples "
+                f"have the same gradient, or fail. {_IF_FLAT}"
+            )
 
     def _norm_of(self, row: int) -> float | Exception:
         """Returns the norm of this row's gradient, or why a step would leave its patient out."""
