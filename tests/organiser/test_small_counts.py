@@ -242,13 +242,16 @@ def test_a_caption_without_results_describes_no_held_out_patients(tmp_path):
             assert (words in table.caption) == bool(findings.metrics)
 
 
-def test_an_estimate_within_one_bin_stays(tmp_path):
-    scores, truth, whose = site_with(8)
-    scores[:8] = np.linspace(-3, 1.9, 8)
+@pytest.mark.parametrize("events", [8, 80])
+def test_an_estimate_within_one_bin_stays_unless_it_gives_a_small_count(tmp_path, events):
+    scores, truth, whose = site_with(events)
+    scores[:events] = np.linspace(-3, 1.9, events)
+    scores[events:] += 1.5
     store(tmp_path, a=summary(5, [truth]))
-    result = study(tmp_path, in_folds({"a": (scores, truth, whose)}, 1, policy_with()), "auc")
-    (row,) = rows_of(result)
-    assert row["sensitivity_from_bins"]
+    (fold,) = in_folds({"a": (scores, truth, whose)}, 1, policy_with())
+    only_bins = fold["a"].model_copy(update={"ratios": {}})
+    (row,) = rows_of(study(tmp_path, [{"a": only_bins}], "auc"))
+    assert row["sensitivity_from_bins"] == (row["sensitivity"] is not None) == (events == 80)
 
 
 @pytest.mark.parametrize(

@@ -71,13 +71,12 @@ def small_parts(
         return
     bins = [one.bins for one in folds if one.bins]
     if limit is not None and bins and not all(AT_THRESHOLD[0] in one.ratios for one in folds):
-        # If the limit lies between two bins, their estimate is the exact count.
+        # The bins' estimate is close to the count, and often rounds to it.
         ratios = BinnedScores(bins).ratios(limit, 1)
         for one in map(ratios.__getitem__, AT_THRESHOLD):
             cells = np.array([one.numerator, one.denominator - one.numerator])
             models = len(bins) if is_external else 1
-            is_exact = np.allclose(cells, cells.round(), rtol=0)
-            if is_exact and any_small([*cells.round() / models], answer.min_count):
+            if any_small([*cells.round(6) / models], answer.min_count):
                 yield CELLS
     masks = [round(one.examples * one.metrics.get(metric + DEFINED, 0)) for one in folds]
     if any_small([max(masks) if is_external else sum(masks)], answer.min_count):
