@@ -16,6 +16,8 @@ from fluffle.schemas.tables.training import TrainingTable
 class DpSgdTable(PlanTable):
     """Differential privacy for each patient, by DP-SGD at the clients; see docs/privacy.md."""
 
+    newer = ("rows_per_patient",)
+
     #: The epsilon of one run, for each patient. A patient is a group of the data, or a row if the
     #: data have no groups. Fluffle chooses the noise so that all trainings stay within it.
     epsilon: Annotated[float, Field(ge=0.05, le=1000)]
@@ -31,6 +33,10 @@ class DpSgdTable(PlanTable):
     #: How often each client may train in one run. More trainings need more noise. Default: a
     #: client's share of the updates that experiment.versions needs.
     trainings: int | None = Field(None, ge=1, le=10**9)
+    #: Set this to the usual number of a patient's rows, to give each row the same weight. The sum
+    #: of a patient's gradients is divided by it before clipping. Default: the patient's own number
+    #: of rows, so that each patient has the same weight.
+    rows_per_patient: float | None = Field(None, ge=1, le=10**6)
 
     def steps(self, training: TrainingTable) -> int:
         """Returns the number of steps of one training. It does not depend on a client's data."""

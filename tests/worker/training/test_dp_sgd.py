@@ -71,7 +71,8 @@ def canaries(engine: str, patients: int, rows: int, **more: Any) -> type:
     return task_of(engine, data, outputs=1, **more)
 
 
-def test_one_more_patient_changes_the_sum_by_at_most_the_norm(engine: str) -> None:
+@pytest.mark.parametrize("usual", [None, 2.0])
+def test_one_more_patient_changes_the_sum_by_at_most_the_norm(engine: str, usual: Any) -> None:
     # Given 20 patients, and a client that has one more for each kind of patient
     rng = np.random.default_rng(1)
     odd = [(scale, 1) for scale in (1e-25, 1, 1e6, 1e30, np.inf, np.nan)] + [(1, 7)]
@@ -85,7 +86,9 @@ def test_one_more_patient_changes_the_sum_by_at_most_the_norm(engine: str) -> No
 
     data = fl.ClientData(x.astype(np.float32), y, groups=groups)
     task = task_of(engine, data, client_indices=indices)
-    trainer = trainer_of(task, training={"micro_batch_size": 16})
+    trainer = trainer_of(
+        task, training={"micro_batch_size": 16}, dp_sgd={"rows_per_patient": usual}
+    )
     without = summed(trainer)
     changes = [np.linalg.norm(summed(trainer, client=str(i + 1)) - without) for i in range(21)]
     # Then the norm is reached but not passed, and a broken patient counts as zero
@@ -102,6 +105,26 @@ def test_a_patients_gradient_is_the_clipped_mean_of_its_rows(engine: str) -> Non
     trainer = trainer_of(task, training={"micro_batch_size": 6, "proximal_mu": 0.25})
     np.testing.assert_allclose(summed(trainer), step, atol=1e-4)
     np.testing.assert_allclose(summed(trainer, steps=2), 1.75 * step, atol=1e-4)
+
+
+@pytest.mark.parametrize("usual", [None, 2.5])
+def test_rows_per_patient_gives_each_row_one_weight(engine: str, usual: Any, caplog: Any) -> None:
+    caplog.set_level("INFO")
+    groups = np.random.default_rng(2).geometric(0.3, len(X))
+    task = task_of(engine, fl.ClientData(X, np.ones((40, 1), np.float32), groups=groups), 1)
+    unclipped = {"clip_norm": 100.0, "rows_per_patient": usual}
+    trainer = trainer_of(task, training={"micro_batch_size": 6}, dp_sgd=unclipped)
+    trainer.check_data_source()
+    assert np.allclose(summed(trainer), X.sum(0) / 2.5, atol=1e-3) == bool(usual)
+    assert ("set dp_sgd.rows_per_patient" in caplog.text) == (not usual)
+    # A site of 0.7.0 refuses a plan with this key.
+    assert ("rows_per_patient" in trainer.plan.model_dump_json()) == bool(usual)
+
+
+def test_rows_per_patient_needs_groups(engine: str) -> None:
+    trainer = trainer_of(task_of(engine, fl.ClientData(X, Y)), dp_sgd={"rows_per_patient": 3.0})
+    with pytest.raises(UserError, match="rows_per_patient needs data with groups"):
+        trainer.check_data_source()
 
 
 def test_samples_and_noise_have_the_stated_distributions(engine: str) -> None:

@@ -2,8 +2,9 @@
 
     C (sum of g / max(C, |g|) over a Poisson sample + N(0, noise_multiplier^2)) / (rate * count)
 
-g is the mean of the gradients of a patient's rows, and count is the noisy number of patients. Each
-row goes through the model as a batch of its own, so no patient affects the gradient of another.
+g is the sum of the gradients of a patient's rows, divided by their number or by rows_per_patient.
+count is the noisy number of patients. Each row goes through the model as a batch of its own, so no
+patient affects the gradient of another.
 The sum is kept in units of C, so that no choice of C can round the noise away.
 """
 
@@ -161,6 +162,17 @@ class DpSgdTrainer(ModelTrainer):
     def check_data_source(self) -> None:
         """Check that patients can be drawn from the task's data, and log what a patient is."""
         _log.info("DP-SGD protects %s.", _UNITS[self._unit])
+        if self._unit == "row" and self._table.rows_per_patient not in (None, 1):
+            raise UserError(
+                "dp_sgd.rows_per_patient needs data with groups, which say who is a patient. "
+                "Give the groups, or remove the key."
+            )
+        rows = np.unique(self._numbers, return_counts=True)[1]
+        if self._table.rows_per_patient is None and len({*rows}) > 1:
+            _log.info(
+                "Each patient has the same weight, although their numbers of rows differ. To give "
+                "each row the same weight, as without [dp_sgd], set dp_sgd.rows_per_patient."
+            )
         about = description_of(examples_of(self.task, "dataset"))
         if about.groups is not None and MERGED not in about.line:  # StudyTable has said it
             for doubt in merged_group_warnings(about.groups):
@@ -374,7 +386,8 @@ class DpSgdTrainer(ModelTrainer):
             if len(batch) == 1:
                 left_out.add_error(batch[0], error)
         else:
-            least = (counts * self._table.clip_norm).astype(np.float32)
+            divisors = self._table.rows_per_patient or counts
+            least = np.full(len(batch), divisors * self._table.clip_norm, np.float32)
             sums, norms = self._add_clipped(sums, gradients, least)
             left_out.add_norms(batch, norms)
             return sums
