@@ -277,6 +277,7 @@ identity = "none"
 [aggregation]
 strategy = "fedavg"
 quorum = 4
+deadline_s = 600.0  # after each deadline, a rejected site trains the version again
 on_deadline = "extend"
 max_staleness = 0
 [evaluation]
