@@ -290,7 +290,8 @@ def _check_model(model: keras.Model) -> None:
         if isinstance(layer, keras.layers.BatchNormalization) and layer.trainable:
             raise unsupported(
                 f"batch normalisation (the layer named {layer.name!r}), which mixes patients",
-                "Use GroupNormalization or LayerNormalization, or set its trainable = False",
+                "Set its trainable = False, or use LayerNormalization, or GroupNormalization with "
+                "fewer groups than channels",
             )
         adapts = isinstance(layer, keras.layers.Normalization) and layer.input_mean is None
         if adapts and is_at_site():
