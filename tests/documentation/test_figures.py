@@ -77,7 +77,7 @@ def test_the_table_has_the_figures_of_the_benchmarks(readme: str) -> None:
         ],
         "deployment": [column("deployment", place, *deployed) for place in (2, 3)],
         "trainer": [ours + theirs for ours, theirs in zip(trainer, fit, strict=True)],
-        "peers": [[column("peers", 1, program)[0] for program in simulators]],
+        "peers": [column("peers", 1, *simulators)],
         "dp_sgd": [
             [
                 figure
@@ -103,13 +103,15 @@ def test_the_table_of_vanishing_machines_has_all_rows_of_the_benchmark(readme: s
 
 
 @READMES
-def test_a_figure_is_bold_if_its_range_is_below_all_others(readme: str) -> None:
+def test_a_figure_is_bold_if_its_range_is_better_than_all_others(readme: str) -> None:
     for title, *cells in rows(readme):
         if "(benchmarks/" not in title:
             continue
         text = " ".join(cells)
         found = re.findall(r"\d(\*\*)?\W+([\d.]+) (?:to|至) ([\d.]+)", text)
         ranges = sorted((float(least), float(most), bool(bold)) for bold, least, most in found)
+        if "benchmarks/peers/" in title:  # a rate, of which more is better
+            ranges = sorted((-most, -least, bold) for least, most, bold in ranges)
         is_clear = len(ranges) > 1 and ranges[0][1] < ranges[1][0]
         assert text.count("**") == 2 * is_clear, title
         assert not is_clear or ranges[0][2], title
