@@ -90,6 +90,8 @@ class Consumer(RobustChannel):
         #: Only for the I/O thread: the subscription, and how many messages it can still receive.
         self._subscription = ""
         self._left = 0.0
+        #: Only for the I/O thread: the ``prefetch`` and ``ahead`` that the channel has.
+        self._channel_limits: tuple[int, int] | None = None
         self._inbox: deque[Delivery] = deque()
         self._in_hand: set[object] = set()
         #: Only for the I/O thread: how many messages have arrived.
@@ -170,6 +172,7 @@ class Consumer(RobustChannel):
         """Declare the queue on a new channel, and subscribe to it."""
         self._assembler = limit_body_size(channel, self._largest)
         self._name = self._queue(channel)
+        self._channel_limits = None
         self._resubscribe()
         is_work_queue = self._on_message is None and "x-stream-offset" not in self._arguments
         if is_work_queue and self.link.server_version.startswith("3."):
@@ -204,7 +207,13 @@ class Consumer(RobustChannel):
 
     def _resubscribe(self) -> None:
         """End the subscription, and begin a new one with the present limits."""
-        if channel := self.open_channel:
+        with self.link.changed:
+            limits = (self._prefetch, self._ahead)
+            # A channel that has opened since ``set_prefetch`` already has these limits. To end its
+            # subscription would return messages to the broker, which counts their deliveries.
+            if limits == self._channel_limits or (channel := self.open_channel) is None:
+                return
+            self._channel_limits = limits
             if self._subscription:
                 channel.basic_cancel(self._subscription)
             self._subscription = ""
