@@ -45,8 +45,22 @@ def node() -> Iterator[Node]:
         broker = RabbitMQBroker(node.url)
         port = broker.aggregator()
         assert port.lead(30)
+        wait_for_overview(node)
         yield node
         port.close()
+
+
+def wait_for_overview(node: Node) -> None:
+    """Just after its start, RabbitMQ 4.3 answers 500, because it has no figures of its node yet."""
+    deadline = time.monotonic() + 30
+    while True:
+        try:
+            Management(api(node)).read("overview")
+            return
+        except UserError:
+            if time.monotonic() > deadline:
+                raise
+        time.sleep(0.1)
 
 
 def api(node: Node, user: str = "") -> str:

@@ -122,7 +122,7 @@ def test_advice_on_the_optimizer_keeps_what_is_set_and_ends_when_followed(
     assert not others[0].keys() & others[1].keys()
     said.clear()
     tried(code, training=stated | advised | {"optimizer_parameters": others[0] | others[1]})
-    assert "compiles" not in str(said)
+    assert "compiled" not in str(said)
 
 
 STILL = """

@@ -340,11 +340,11 @@ def test_an_optimizer_that_is_passed_over_is_said_where_no_log_is_shown(tmp_path
     lost = r"SGD.* training\.learning_rate = 0\.5"
     with pytest.warns(UserWarning, match=lost) as warned:
         fl.run(**how, quorum=1, clock="virtual", progress=False, out=tmp_path / "run")
-    assert [one.filename for one in warned if "compiles" in str(one.message)] == [__file__]
+    assert [one.filename for one in warned if "compiled" in str(one.message)] == [__file__]
     # And once for all runs of a sweep
     with pytest.warns(UserWarning, match=lost) as warned:
         fl.sweep({}, {"quorum": [1, 2]}, **how, out=tmp_path / "sweep")
-    assert len([one for one in warned if "compiles" in str(one.message)]) == 1
+    assert len([one for one in warned if "compiled" in str(one.message)]) == 1
 
 
 def test_errors_name_the_script_and_no_file_of_pythons() -> None:
