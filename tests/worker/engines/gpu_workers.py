@@ -18,6 +18,8 @@ from contextlib import ExitStack
 from pathlib import Path
 
 WORKERS = 10
+#: Less than the test's timeout, which would leave the workers running.
+LONGEST_S = 840
 #: The examples have 540 MB, and the outputs of the wide layer for a batch have 288 MB.
 TASK = """
 import numpy as np
@@ -57,15 +59,27 @@ every_updates = 10
 """
 
 
+def state_home(folder: Path, name: str) -> str:
+    """Makes a state folder that shares only the GPU's records with the other processes. If workers
+    shared all of it, the machine's free memory would decide how many of them stand by.
+    """
+    own = folder / "state" / name / "fluffle"
+    own.mkdir(parents=True)
+    (folder / "cards").mkdir(exist_ok=True)
+    (own / "cards").symlink_to(folder / "cards")
+    return str(own.parent)
+
+
 def measure(url: str, federation: str, folder: Path, stack: ExitStack) -> dict[str, int]:
     (folder / "wide.py").write_text(TASK)
     (folder / "experiment.toml").write_text(EXPERIMENT)
     variables = {"FLUFFLE_BROKER": url, "FLUFFLE_TASK": str(folder), "FLUFFLE_REQUIRE_GPU": "1"}
-    environment = os.environ | variables | {"XDG_STATE_HOME": str(folder / "state")}
     running: dict[str, subprocess.Popen[bytes]] = {}
+    deadline = time.monotonic() + LONGEST_S
 
     def start(name: str, *arguments: str) -> None:
         command = [sys.executable, "-m", "fluffle", *arguments, "--federation", federation]
+        environment = os.environ | variables | {"XDG_STATE_HOME": state_home(folder, name)}
         log = stack.enter_context((folder / f"{name}.log").open("wb"))
         process = subprocess.Popen(command, cwd=folder, env=environment, stdout=log, stderr=log)
         running[name] = stack.enter_context(process)
@@ -76,6 +90,8 @@ def measure(url: str, federation: str, folder: Path, stack: ExitStack) -> dict[s
 
     def wait_until(is_done: Callable[[], bool]) -> None:
         while not is_done():
+            if time.monotonic() > deadline:
+                sys.exit(f"Only {workers_that_trained()} workers have trained: see {folder}.")
             for name, process in running.items():
                 if process.poll() is not None:
                     sys.exit(f"{name} has ended: {(folder / f'{name}.log').read_text()[-1500:]}")
