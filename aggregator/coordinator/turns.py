@@ -10,9 +10,9 @@ The selection chooses among the clients that are available and not busy. If too 
 available, turns wait until another client becomes available (``next_call``), a client finishes its
 turn, or a version is made.
 
-Only a client that is free in the ``Roster`` gets a turn. One that has failed, or that a strategy or
-``once_per_version`` has paused, is free again with the next version. One that has sent all updates
-that ``dp_sgd.trainings`` allows is never free again.
+Only a client that is free in the ``Roster`` gets a turn. One that has failed is free again with the
+next version, and one that a strategy or ``once_per_version`` has paused when a version is
+published. One that has sent all updates that ``dp_sgd.trainings`` allows is never free again.
 """
 
 from __future__ import annotations
@@ -126,10 +126,16 @@ class Turns(ABC):
         """Begin a new version."""
         self._in_buffer.clear()
         self._overdue.clear()
-        for client in [*self.failed(), *self._paused()]:
+        for client in self.failed():
             self.roster.move(client, "release")
         self.resting = False
         self._lacks_client = False
+
+    def note_published(self) -> None:
+        """Let the clients train the newest version."""
+        self.unpublished = 0
+        for client in self._paused():
+            self.roster.move(client, "release")
 
     def stop(self) -> None:
         """End all turns, because the run is over."""
@@ -195,7 +201,8 @@ class Turns(ABC):
         self._in_buffer.add(update.client)
         if not is_site(update.client):
             self.roster.move(update.client, "release")  # a late update, after another has failed
-            if self._experiment.participation.once_per_version and update.base_version == version:
+            is_fresh = update.base_version == version - self.unpublished
+            if self._experiment.participation.once_per_version and is_fresh:
                 self.roster.move(update.client, "pause")
         if self._states is not None:
             name = state_name(update.after or "", update.turn, update.base_version)

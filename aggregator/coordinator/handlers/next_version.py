@@ -129,7 +129,7 @@ class VersionMaker:
         self._run.timers.restart_deadline(now)
 
     def _start_round(self, now: float) -> Publish:
-        self._run.turns.unpublished = 0
+        self._run.turns.note_published()
         self._liveness.start_version(now)
         self._rounds.start(now)
         return self._publisher.publish()

@@ -121,7 +121,6 @@ def allows_rounds(experiment: Experiment) -> bool:
         and experiment.aggregation.trigger == UPDATES
         and (limit is None or limit * experiment.quorum >= 2 * experiment.in_flight)
         and experiment.participation.selection == UNIFORM
-        and not experiment.participation.once_per_version
     )
 
 
