@@ -13,13 +13,27 @@ from tests.integration.processes import Start, verified, version, wait_for_versi
 
 pytestmark = [pytest.mark.rabbitmq, pytest.mark.usefixtures("clouds"), pytest.mark.nightly]
 
+#: A training says that it has begun, and then waits for the test.
+HELD = """
+import time
+from pathlib import Path
+
+from clouds import Slow
+
+class Held(Slow):
+    def train(self, weights, client, rng, state):
+        Path(__file__).with_name("began").touch()
+        while not Path(__file__).with_name("go").exists():
+            time.sleep(0.05)
+        return super().train(weights, client, rng, state)
+"""
 #: Turns of some seconds.
 EXPERIMENT = """
 [experiment]
 name = "leaving"
 versions = 1000000
 [task]
-name = "clouds.py:Slow"
+name = "held.py:Held"
 clients = 2
 parameters = {seconds = 2.0}
 [aggregation]
@@ -37,26 +51,21 @@ def test_a_worker_that_is_scaled_away_in_a_turn_finishes_it_and_takes_no_other(
         lines = [json.loads(line) for line in text.splitlines()]
         return [line["update_id"] for line in lines if line["what"] == what]
 
-    # Given a run, and workers of one slot that are told to stop, one after the other, until one of
-    # them was at a turn (it may have had none yet)
-    file, out = tmp_path / "experiment.toml", tmp_path / "out"
+    # Given a run, and a worker of one slot that is in a turn
+    file, out, journal = (tmp_path / name for name in ("experiment.toml", "out", "journal"))
     file.write_text(EXPERIMENT)
+    (tmp_path / "held.py").write_text(HELD)
     where = ("--broker", rabbitmq.url, "--federation", federation)
     aggregator = start("aggregator", file, *where, "--out", out)
-    for attempt in range(5):
-        journal = tmp_path / f"{attempt}.journal"
-        worker = start("worker", *where, "--stay", "--slots=1", "--journal", journal)
-        wait_for_version(out, version(out) + 1, aggregator, worker)
-        wait_until(lambda: noted("sending"), aggregator, worker)
-        wait_until(lambda: noted("confirmed") == noted("sending"), aggregator, worker)
-        sent = noted("sending")
-        # When it is told to stop
-        worker.kill(signal.SIGTERM)
-        # Then it leaves, and what it was at is sent, and no other
-        assert worker.wait() == 0, worker.output
-        assert noted("confirmed") == noted("sending")
-        if noted("sending") != sent:
-            break
+    worker = start("worker", *where, "--stay", "--slots=1", "--journal", journal)
+    wait_until((tmp_path / "began").exists, aggregator, worker)
+    sent = noted("sending")
+    # When it is told to stop
+    worker.kill(signal.SIGTERM)
+    (tmp_path / "go").touch()
+    # Then it leaves, and what it was at is sent, and no other
+    assert worker.wait() == 0, worker.output
+    assert noted("confirmed") == noted("sending")
     assert len(noted("sending")) == len(sent) + 1
     # And it counts
     other = start("worker", *where, "--slots=1")
