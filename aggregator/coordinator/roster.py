@@ -6,7 +6,7 @@ new         a site of which the run has not heard yet
 undecided   the same in the first round among sites, until the site joins or says no
 asked       has a turn, or is a site to which the newest version was sent
 working     is known to be at work
-paused      gets no work until the next version
+paused      gets no work until a version is published
 failed      has failed in this version
 unable      a site that cannot train at present, or has never been able to
 declined    a site that has told this leader that it trains no more, unless its people decide anew

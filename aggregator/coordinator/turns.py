@@ -195,14 +195,13 @@ class Turns(ABC):
         """
         return self._once_per_buffer and update.client in self._in_buffer
 
-    def note_contribution(self, update: ClientUpdate, version: int) -> None:
+    def note_contribution(self, update: ClientUpdate, published: int) -> None:
         """End the turn of this update, and remember that the buffer contains the update."""
         self.close(update.update_id)
         self._in_buffer.add(update.client)
         if not is_site(update.client):
             self.roster.move(update.client, "release")  # a late update, after another has failed
-            is_fresh = update.base_version == version - self.unpublished
-            if self._experiment.participation.once_per_version and is_fresh:
+            if self._experiment.participation.once_per_version and update.base_version == published:
                 self.roster.move(update.client, "pause")
         if self._states is not None:
             name = state_name(update.after or "", update.turn, update.base_version)
@@ -311,7 +310,7 @@ class Turns(ABC):
         return "gone" if arrival == NEVER else "away"
 
     def all_are_paused(self) -> bool:
-        """Returns whether every client of the run is pooled, and waits for the next version."""
+        """Returns whether every client of the run is pooled, and waits for a newer model."""
         experiment = self._experiment
         return not experiment.residents and len(self.roster.among("paused")) >= experiment.everybody
 

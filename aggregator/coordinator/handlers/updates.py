@@ -79,7 +79,7 @@ class UpdateHandler:
         if run.version == 0 and is_built_in(run.experiment):
             yield from self._reject_first_outlier(update)
         yield Hold(update.update_id)
-        run.turns.note_contribution(update, run.version)
+        run.turns.note_contribution(update, run.published)
         self._straggler_wait.note_examples(update.client, update.examples)
         self._rounds.note_answer(update, now)
         self._failures.end_row()
