@@ -8,7 +8,6 @@ from __future__ import annotations
 import logging
 from typing import TYPE_CHECKING, Any
 
-from fluffle.base import old_paths
 from fluffle.plugins import OWN
 
 if TYPE_CHECKING:
@@ -59,7 +58,6 @@ __all__ += ["add_to_buffer", "buffered", "mean_of", "next_version", "with_model"
 
 # A program that uses Fluffle as a library decides what is logged.
 logging.getLogger(__name__).addHandler(logging.NullHandler())
-old_paths.install()
 
 #: The names in each module.
 _MODULES = {

@@ -37,9 +37,6 @@ _log = logging.getLogger(__name__)
 #: process shares, so a second run could change the results of the first one.
 _ONE = threading.Lock()
 
-#: Python looks for old paths, such as ``fluffle.api.runs``, only below a module that has this name.
-__path__: list[str] = []
-
 
 class Stopped(OneLine, KeyboardInterrupt):
     """The ``KeyboardInterrupt`` that ``fl.run`` raises after Ctrl-C.

@@ -30,7 +30,6 @@ from types import ModuleType
 
 from fluffle.base.errors import UserError, causes_of, describe, reraise_if_fatal
 from fluffle.base.user_frames import OWN_MODULE
-from fluffle.plugins.earlier import import_hint
 from fluffle.plugins.keras_2 import keras_2_hint
 
 #: The prefix of names for classes that were defined in this process.
@@ -140,7 +139,7 @@ def explain(error: BaseException, path: Path) -> str:
     text = describe(error, 500)
     if hint := keras_2_hint(text):
         text = f"{text.split('. ')[0].rstrip('.')}."  # Keras itself advises to install Keras 2
-    return f"{where}{text}{because}{import_hint(error, frames)}{hint}"
+    return f"{where}{text}{because}{hint}"
 
 
 def forget_changed() -> None:
