@@ -211,7 +211,7 @@ def test_an_error_of_the_serverapp_ends_its_run_as_failed(folder: Path) -> None:
     assert (fl.load("run").status, fl.load("run").summary["versions"]) == ("failed", 3)
 
 
-def test_the_seed_decides_the_sample_and_the_clients_draws(folder: Path) -> None:
+def test_the_seed_decides_the_clients_draws_only_in_a_simulation(folder: Path) -> None:
     own = """
 moved = lambda model, config, context: (model + np.random.normal(), context.node_id, {})
 
@@ -221,7 +221,8 @@ def main(grid, context):
 """
     write_one_number(folder, own)
     first, _ = flower(folder)
-    assert flower(folder, "--clock", "real")[0] == first
+    # Real clients may draw noise for their privacy, which nobody must be able to repeat.
+    assert flower(folder, "--clock", "real")[0] != flower(folder, "--clock", "real")[0]
     assert flower(folder, "--workers", 2)[0] == first
     assert flower(folder, *keys("experiment.seed=0"))[0] != first
 

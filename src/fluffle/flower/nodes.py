@@ -12,11 +12,9 @@ import numpy as np
 
 from fluffle.flower.apps import explain_app_errors, load
 from fluffle.flower.generators import exclusive_rng, seed_of
-from fluffle.flower.privacy import has_noisy_mod
 from fluffle.flower.releases import Context, Message, RecordDict, pack_records, unpack_records
 from fluffle.flower.serialisation import message_of, tensors_of
 from fluffle.schemas import Tensors, UserError
-from fluffle.worker.engines.arrays.seeding import has_privacy_library
 
 #: The ids 0 and 1 belong to Flower's server.
 _FIRST_NODE = 2
@@ -87,9 +85,11 @@ class Nodes:
             return reply, {_STATE: np.frombuffer(pack_records(context.state), np.uint8)}
 
     def seed_or_secret(self, seed: int) -> int | None:
-        """Returns the seed; None if the clients add noise that must stay secret."""
-        adds_noise = has_noisy_mod(self.app) or has_privacy_library()
-        return None if adds_noise and not self.noise_repeats else seed
+        """Returns the seed of a client's work; None under the real clock.
+
+        Any app may draw noise for privacy from the global generators, which Flower does not seed.
+        """
+        return seed if self.noise_repeats else None
 
     def answer(
         self, message: Mapping[str, Any], client: str, state: Mapping[str, Any] | None

@@ -90,12 +90,6 @@ def check_client(client_app: Any) -> None:
             raise UserError(SECURE_AGGREGATION)
 
 
-def has_noisy_mod(client_app: Any) -> bool:
-    """Returns whether the ClientApp has Flower's mod for local differential privacy."""
-    kinds = (kind for part in parts_of(client_app) for kind in type(part).__mro__)
-    return any(_is_flowers(kind, "LocalDpMod") for kind in kinds)
-
-
 def is_secure_workflow(workflow: Any) -> bool:
     """Returns whether this workflow of Flower's older API is a secure aggregation."""
     return any(_is_flowers(kind, "SecAgg") for kind in type(workflow).__mro__)
