@@ -55,7 +55,7 @@ def propose(
     from fluffle.base import logs
     from fluffle.broker.admin.organiser_letters import letters_to_sites, send_to_sites
     from fluffle.config.lookup import changed_source, load_source
-    from fluffle.config.task_defaults import warn_of_unset_keys
+    from fluffle.config.task_defaults import require_learning_rate
     from fluffle.organiser.studies.run_series import as_first_proposed, proposals_of
     from fluffle.schemas.experiment import log as experiment_log
     from fluffle.schemas.study.proposals import Proposal
@@ -69,7 +69,7 @@ def propose(
         document, _ = changed_source(file, settings or [], os.environ)
         chosen = grid_of(document, grid, cases, ranges, random)
         study, runs = study_of_sweep(document, chosen, random, seeds, code, purpose)
-    warn_of_unset_keys(runs[0], code)
+    require_learning_rate(runs[0], code)
     earlier = letters_to_sites(url, federation, Proposal)
     for proposal in proposals_of(study, runs, code, trainings):
         send_to_sites(url, federation, as_first_proposed(proposal, earlier))

@@ -42,16 +42,14 @@ def add_task_defaults(
     _add_defaults(document, given, made, folders.out if folders else None)
 
 
-def warn_of_unset_keys(experiment: Experiment, code: Path) -> None:
-    """An aggregator reads no texts, and sites approve a study's keys as they are written."""
-    training = experiment.training
-    keys = {"learning_rate"} if experiment.dp_sgd else {"batch_size", "learning_rate"}
-    unset = sorted(keys - training.model_fields_set)
-    if unset and _names_language_task(experiment.task.name, code):
-        values = " and ".join(f"training.{key} = {getattr(training, key)}" for key in unset)
-        _log.warning(
-            f"This command does not apply the defaults of language_task, so the run has {values}. "
-            "Set the keys in the experiment: the experiment.toml in a simulation's folder has them."
+def require_learning_rate(experiment: Experiment, code: Path) -> None:
+    """Refuse a language task without a rate, in a command that does not load the task's model."""
+    is_set = "learning_rate" in experiment.training.model_fields_set
+    if not is_set and _names_language_task(experiment.task.name, code):
+        raise UserError(
+            "the learning rate of a language_task depends on its model, which this command does "
+            "not load. Set training.learning_rate, such as 0.001 with an adapter, or 0.00005 "
+            "without one."
         )
 
 
