@@ -1,10 +1,11 @@
-"""Decides which user of the broker may send what, if ``participation.identity`` is "broker"."""
+"""Decides which user of the broker may send what."""
 
 from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterable
 
+from fluffle.broker.topology import ANY_SITE
 from fluffle.schemas import Evaluation, Experiment
 from fluffle.schemas.codec import one_line
 from fluffle.schemas.messages import FromWorker
@@ -26,7 +27,8 @@ class SenderPermissions:
         self, experiment: Experiment, former_sites: Iterable[str], is_site: Callable[[str], bool]
     ) -> None:
         """is_site: asks the broker whether a user was invited as a site."""
-        self._is_checked = experiment.identity == "broker"
+        self._is_checked = experiment.participation.identity != "none"
+        self._needs_names = experiment.identity == "broker"
         self._sites = experiment.residents
         self._trusted = experiment.participation.trusted_users
         self._is_site = is_site
@@ -47,8 +49,8 @@ class SenderPermissions:
         """site: None for an evaluator or a simulated client."""
         if not self._is_checked:
             return True
-        if user is None:
-            return False
+        if user is None:  # a site could leave its name out
+            return not (self._needs_names or self._is_site(ANY_SITE))
         return self._is_trusted(user) if site is None else user == site
 
     def _is_trusted(self, user: str) -> bool:

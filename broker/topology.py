@@ -23,6 +23,8 @@ from fluffle.base.sizes import MIB
 
 #: In how many federations one site can take part.
 MAX_FEDERATIONS = 4
+#: The name in the mark that shows that a federation has sites. No site can have this name.
+ANY_SITE = "*"
 #: How often a message may return to its queue. After that, the broker dead-letters it.
 DELIVERY_LIMIT = 20
 #: How many times a person may read a rejected message before the broker deletes it: so many that

@@ -16,7 +16,13 @@ from typing import Any, Literal
 
 from fluffle.base.sizes import MIB
 from fluffle.broker.admin.permissions import Rights
-from fluffle.broker.topology import MAX_FEDERATIONS, REJECTED_TTL_S, UPDATES_MAX_BYTES, Topology
+from fluffle.broker.topology import (
+    ANY_SITE,
+    MAX_FEDERATIONS,
+    REJECTED_TTL_S,
+    UPDATES_MAX_BYTES,
+    Topology,
+)
 
 #: In each federation, a site has two connections, and up to four while it reconnects.
 SITE_LIMITS = {"max-connections": 4 * MAX_FEDERATIONS, "max-channels": 16 * MAX_FEDERATIONS}
@@ -122,7 +128,8 @@ def definitions_of(
 
 def site_marks(federations: Sequence[str], vhost: str, sites: Collection[str]) -> dict[str, Any]:
     """Returns the definitions by which an aggregator knows that these users are sites."""
-    marks = [Topology(federation).site_mark(site) for federation in federations for site in sites]
+    names = [*sites, ANY_SITE]
+    marks = [Topology(federation).site_mark(name) for federation in federations for name in names]
     return {"exchanges": [_exchange(mark, vhost, "direct") for mark in marks]}
 
 

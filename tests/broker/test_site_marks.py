@@ -3,12 +3,14 @@
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 
+import pika
 import pytest
 from typer.testing import CliRunner
 
 from fluffle.aggregator.run_context import RunContext
 from fluffle.aggregator.service import AggregatorService
 from fluffle.broker import Envelope
+from fluffle.broker.rabbitmq.amqp.message_properties import properties
 from fluffle.broker.rabbitmq.broker import RabbitMQBroker
 from fluffle.commands.app import app
 from fluffle.schemas import ClientUpdate, Experiment
@@ -25,23 +27,36 @@ def broker_of(server, tmp_path):
 
 
 @pytest.fixture
-def makes_version_0(server, broker_of, ports, tmp_path, said, until):
-    """Starts a run that lists only the site north. Returns whether a user's weights count."""
+def tables():
+    return {"task": {"clients": 0}, "participation": {"residents": ["north"]}}
+
+
+@pytest.fixture
+def makes_version_0(server, broker_of, ports, tmp_path, said, until, tables):
+    """Starts a run. Returns whether a user's weights count."""
     server.sh(printed("users", str(tmp_path), "--no-pool")).check_returncode()
-    experiment = Experiment(task={"clients": 0}, participation={"residents": ["north"]})
+    experiment = Experiment(**tables)
     port = ports.leader(broker_of("aggregator"))
     service = AggregatorService(RunContext(experiment, tmp_path / "run", run_id="run"), port)
 
-    def send(user):
+    def send(user, is_named=True):
         turn = {"update_id": "run:0:0", "client": "0", "turn": 0, "base_version": 0, "worker": "e"}
         run = service.coordinator.run
         first = ClientUpdate(run=run, sends="initial", examples=0, tensors=MODEL, **turn)
         name = "evaluator-1" if user == "evaluator" else user
-        ports.worker(broker_of(user), name, 0).submit(Envelope.of(first))
+        envelope = Envelope.of(first)
+        if is_named:
+            ports.worker(broker_of(user), name, 0).submit(envelope)
+        else:
+            with pika.BlockingConnection(pika.URLParameters(url_of(server, tmp_path, user))) as own:
+                sent_as = properties(envelope, user=None)
+                own.channel().basic_publish("fluffle.submit", "updates", envelope.body, sent_as)
+
+        reason = f"of {user} (forged" if is_named else "(no_identity"
 
         def is_judged():
             service.pump(0.1)
-            is_rejected = any(f"of {user} (forged" in line for line in said)
+            is_rejected = any(reason in line for line in said)
             return is_rejected or service.coordinator.phase == "running"
 
         until(is_judged)
@@ -64,6 +79,14 @@ def test_a_site_that_is_invited_during_a_run_cannot_make_version_0(
     if by == "rabbitmqctl":
         server.sh(done.stdout).check_returncode()
     assert not makes_version_0("east")
+    assert makes_version_0("evaluator")
+
+
+@pytest.mark.parametrize("tables", [{"task": {"clients": 3}}])
+def test_a_site_cannot_act_as_a_worker_in_a_run_without_sites(makes_version_0, server, tmp_path):
+    server.sh(printed("users", str(tmp_path), "--site", "east")).check_returncode()
+    assert not makes_version_0("east")
+    assert not makes_version_0("east", is_named=False)
     assert makes_version_0("evaluator")
 
 
