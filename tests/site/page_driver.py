@@ -31,7 +31,7 @@ class Person:
         for name, text in fields.items():
             self.browser.evaluate(f"document.getElementById('{name}').value = {json.dumps(text)}")
 
-    def decides(self, verb: str, name: str) -> None:
+    def decides(self, verb: str, name: str, **fields: str) -> None:
         self.clicks(f"{verb}…")
-        self.enters(person=name)
+        self.enters(person=name, **fields)
         self.clicks(verb)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shutil
 import sqlite3
 import threading
 from contextlib import closing
@@ -131,10 +132,104 @@ def test_a_person_decides_about_the_study_that_was_shown(page, tmp_path):
         (first, "approved", "Ada"),
         (second, "rejected", "Bo"),
         (third.sha256, "approved", "Di"),
+        (third.sha256, "withdrawn", "Cy"),
         (first, "withdrawn", "Cy"),
     ]
     assert decisions() == expected
     assert not Path("has-run").exists()
+
+
+@pytest.fixture
+def ada(page, tmp_path):
+    with chromium(tmp_path) as browser:
+        yield Person(browser)
+
+
+@pytest.mark.slow
+def test_approve_again_starts_from_what_was_approved(page, ada):
+    study = proposed().sha256
+    studies = StudyStore(Path("site"))
+    Path("own.toml").write_text(MAPPING)
+    ada.browser.open(page.link)
+    ada.sees("It waits for your decision")
+    ada.enters(data="export.csv", mapping="own.toml")
+    ada.decides("Approve", "Ada", trainings="3", evaluations="2")
+    ada.sees("approved by Ada")
+    Path("own.toml").write_text(MAPPING.replace("1.8", "1.85"))
+    ada.browser.open(page.url)
+    ada.sees("own.toml differs from the approved mapping")
+    ada.clicks("Approve again…")
+    ada.sees("Mapping: as last approved: a copy of")
+    ada.enters(person="Bo")
+    ada.clicks("Approve")
+    ada.sees("approved by Bo")
+    # A form that is older than a withdrawal does not undo it
+    ada.clicks("Approve again…")
+    says("site", "withdraw", "site", study, "--by", "Cy")
+    ada.enters(person="Bo")
+    ada.clicks("Approve")
+    ada.sees("has decided about this study meanwhile")
+    ada.clicks("Cancel")
+    ada.sees("withdrawn by Cy")
+    ada.decides("Approve", "Di")
+    ada.sees("approved by Di")
+    first, second, _, third = (
+        one.model_dump(exclude={"decided_at", "by"}) for one in studies.decisions()
+    )
+    assert (first["trainings"], first["evaluations"], bool(first["mapping"])) == (3, 2, True)
+    assert first == second == third
+
+
+def approved(purpose):
+    study = proposed(f"{CODE}# {purpose}\n", purpose).sha256
+    Path("site/mapping.toml").write_text(MAPPING)
+    says("site", "approve", "site", study, "--data", "export.csv", "--by", "Ada")
+    return study
+
+
+@pytest.mark.slow
+def test_withdraw_ends_all_versions(page, ada):
+    versions = approved("The first."), approved("The second.")
+    ada.browser.open(page.link)
+    ada.sees("approved by Ada")
+    ada.clicks("Withdraw…")
+    ada.sees(f"all its approved versions: {versions[0][:12]}, {versions[1][:12]}")
+    ada.enters(person="Bo")
+    ada.clicks("Withdraw")
+    ada.sees("withdrawn by Bo")
+    assert [one.state for one in StudyStore(Path("site")).all()] == ["withdrawn"] * 2
+
+
+@pytest.mark.slow
+def test_the_buttons_belong_to_the_chosen_study(page, ada):
+    first = approved("The first.")
+    studies = StudyStore(Path("site"))
+    other = studies.all()[0].study.model_copy(update={"name": "other", "purpose": "Another."})
+    studies.keep(other)
+    ada.browser.open(page.link)
+    ada.sees("Study other")
+    # From the click on, the former study has no buttons, however long the next one takes
+    click = "document.querySelector('nav button:last-child').click()"
+    assert "Reject" not in ada.browser.evaluate(f"{click}; return document.body.innerText")
+    ada.sees("Study first")
+    ada.clicks("Another.")
+    ada.sees("Study other")
+    # With an error in the policy, the page cannot show a study, but can withdraw it
+    Path("site/policy.toml").write_text("[no table")
+    ada.clicks("The first.")
+    ada.sees(f"Hash: {first}")
+    assert "policy.toml" in ada.reads()
+    assert not any(text in ada.reads() for text in ("Study other", "Approve", "Reject"))
+    ada.decides("Withdraw", "Bo")
+    ada.sees("It is withdrawn")
+    assert decisions()[1:] == [(first, "withdrawn", "Bo")]
+    # If the study on the screen disappears, no other takes its place
+    Path("site/policy.toml").write_text("")
+    ada.clicks("Another.")
+    ada.sees("Reject…")
+    shutil.rmtree(Path("site/studies", other.sha256))
+    ada.sees("no longer has the study other")
+    assert "Approve" not in ada.reads()
 
 
 def asked(page, path, secret):

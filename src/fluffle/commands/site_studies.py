@@ -31,7 +31,7 @@ Amount = Annotated[int | None, typer.Option(min=0)]
 Person = Annotated[str, typer.Option(metavar="NAME", help="Who decides, for the audit log.")]
 _MAPPING = "The site's own names, codes and units. Default: mapping.toml in the site's folder."
 MappingFile = Annotated[Path | None, typer.Option(metavar="FILE", help=_MAPPING)]
-_LIKE = "Use the data and the mapping of this approved study, unless --data or --mapping is given."
+_LIKE = "Use the data and the mapping of this study's approval, unless you name others."
 Like = Annotated[str, typer.Option(metavar="HASH", help=_LIKE)]
 
 
@@ -122,7 +122,7 @@ def approve(
 ) -> None:
     """Allow exactly this study's code and settings to run on these data. A running site needs no
     restart. Read the study first: without the sandbox, its code can do all that the site's user
-    can do.
+    can do. If the study was approved before, all that you do not name stays as it was then.
 
     data: The file or folder that the study's task reads as self.data_dir; with declared
         columns, the table's file or the folder of scans.
@@ -142,15 +142,15 @@ def approve(
 def reject(
     folder: Folder, study: Hash, reason: Reason = "", federation: Federation = "", by: Person = ""
 ) -> None:
-    """Tell the organiser that this site does not take part in a proposed study."""
+    """Tell the organiser that this site refuses a proposal. Approved versions stay approved."""
     typer.echo("\n".join(_find(folder, study, federation).reject(reason, by)))
 
 
 def withdraw(
     folder: Folder, study: Hash, reason: Reason = "", federation: Federation = "", by: Person = ""
 ) -> None:
-    """Take back an approval. The site sends no further update for this study, not even the result
-    of a training that has already begun.
+    """Take back the approvals of all studies of this one's name. The site sends nothing more for
+    them, not even the result of a training that has already begun.
     """
     typer.echo("\n".join(_find(folder, study, federation).withdraw(reason, by)))
 

@@ -58,6 +58,8 @@ class Question(BaseModel, extra="forbid"):
     evaluations: int | None = Field(None, ge=0, le=MAX_USES)
     #: As in ``Inputs``.
     like: str = ""
+    #: For an approval: the time of the last decision that the page has shown; 0 if there was none.
+    decided_at: float | None = None
     #: The id of the error to release.
     error: str = ""
     person: str = ""
@@ -70,6 +72,7 @@ def overview(folder: Path) -> dict[str, Any]:
     studies = sorted(
         studies_of(site), key=lambda one: (not one.kept.is_retracted, one.kept.state == "waiting")
     )
+    approved = [one for one in studies if one.kept.approval]
     return {
         "name": site.name,
         "federations": [
@@ -81,6 +84,12 @@ def overview(folder: Path) -> dict[str, Any]:
                 "federation": one.federation,
                 "name": one.kept.study.name,
                 "state": one.kept.shown_state,
+                "approved_versions": [
+                    other.kept.sha256
+                    for other in approved
+                    if other.federation == one.federation
+                    and other.kept.study.name == one.kept.study.name
+                ],
                 "only_validates": one.kept.only_validates,
                 "error_count": len(WithheldErrors(one.stored).of(one.kept.sha256)),
                 "purpose": printable(one.kept.study.purpose, 100),
@@ -101,6 +110,8 @@ def answer(folder: Path, question: Question) -> dict[str, Any]:
     if not question.person.strip():
         raise UserError("Enter your name. The audit log records who has decided.")
     if question.action == "approve":
+        if question.decided_at not in (None, _decided_at(study)):
+            raise UserError("Somebody has decided about this study meanwhile. Read it again.")
         with _inputs(question) as inputs:
             lines = study.approve(inputs, question.trainings, question.evaluations, question.person)
     elif question.action == "release":
@@ -109,6 +120,10 @@ def answer(folder: Path, question: Question) -> dict[str, Any]:
         decide = study.reject if question.action == "reject" else study.withdraw
         lines = decide(question.reason, question.person)
     return {"lines": lines}
+
+
+def _decided_at(study: SiteStudy) -> float:
+    return study.kept.decision.decided_at if study.kept.decision else 0.0
 
 
 @contextmanager
@@ -148,6 +163,19 @@ def _checked(study: SiteStudy, inputs: Inputs) -> dict[str, Any]:
     }
 
 
+def _last_approval(study: SiteStudy) -> dict[str, str] | None:
+    """Returns what the form starts from."""
+    if (last := study.last_approval) is None:
+        return None
+    copy = f"a copy of {last.mapping_file}" if last.mapping_file else "a copy of its file"
+    mapping = f"as last approved: {copy if last.mapping else 'none'}"
+    changed = study.changed_mapping(last)
+    note = (
+        f"{changed} differs from the approved mapping. To use it, enter it as the mapping."
+    )
+    return {"data": last.data, "mapping": mapping, "note": note if changed else ""}
+
+
 def _shown(study: SiteStudy) -> dict[str, Any]:
     kept = study.kept
     review = study.review()
@@ -156,21 +184,25 @@ def _shown(study: SiteStudy) -> dict[str, Any]:
     offer = None
     if study.earlier and (approval := study.earlier.approval):
         offer = {"like": approval.study, "data": approval.data, "text": review.parts.pop(OFFER)[0]}
+    last = _last_approval(study)
+    trainings, evaluations = study.amounts()
     results = SiteRunResults(study)
     return {
         "state": kept.shown_state,
+        "decided_at": _decided_at(study),
         "first": [heading for heading in review.parts if heading.startswith(_FIRST)],
-        "isolation": review.parts[parts.ISOLATION][0],
+        "isolation": f"{review.parts[parts.ISOLATION][0]} {study.sandbox_note}".rstrip(),
         "packages_note": study.packages_note,
         "budget_note": study.budget_note,
-        "offer": offer,
+        "last": last,
+        "offer": None if last else offer,
         "has_files": has_files(kept.study.columns),
         "progress": _checks.get(kept.sha256, ""),
         "review": asdict(review),
         "columns": [[*map(escape_unprintable, column_cells(one))] for one in kept.study.columns],
-        "data": (kept.decision and kept.decision.data) or study.site.data,
-        "trainings": 0 if kept.only_validates else kept.asked,  # the role that the page shows
-        "evaluations": kept.default_evaluations,
+        "data": last["data"] if last else study.site.data,
+        "trainings": trainings,
+        "evaluations": evaluations,
         "report": asdict(study.report()),
         "is_intact": not study.disclosures.damage,
         "results": [*map(as_json_object, results.by_run())],

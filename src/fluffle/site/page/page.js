@@ -6,21 +6,29 @@ const TONES = { waiting: "warn", approved: "good", rejected: "", withdrawn: "", 
 const DECISIONS = {
   approve: {
     verb: "Approve",
-    from: ["waiting", "approved", "rejected", "withdrawn"],
+    isPossible: (study) => study.state !== "retracted",
     consequence: "Its code will run on the site's data.",
   },
-  reject: { verb: "Reject", from: ["waiting"], consequence: "The organiser learns that the site does not take part." },
+  reject: {
+    verb: "Reject",
+    isPossible: (study) => study.state === "waiting",
+    consequence: "The organiser learns that the site refuses this proposal.",
+    ofApproved: "Approved versions stay approved until you withdraw:",
+  },
   withdraw: {
     verb: "Withdraw",
-    from: ["approved"],
-    consequence: "No further update leaves the site. Updates that were sent stay in the model.",
+    isPossible: (study) => study.approved_versions.length > 0,
+    consequence: "Nothing more of this study leaves the site. Updates that were sent stay in the model.",
+    ofApproved: "This ends all its approved versions:",
   },
 };
 
 const $ = (id) => document.getElementById(id);
-// The study that the person has chosen, and the one on the screen. Decisions are about the latter.
+// Only the person chooses another study. The one on the screen is this one, or none.
 let chosen = null;
 let shown = null;
+// The study and its last decision, from which the form for the data was filled.
+let filledFrom = null;
 
 function element(tag, className, ...children) {
   const made = document.createElement(tag);
@@ -65,7 +73,7 @@ const isSame = (one, other) => one?.sha256 === other?.sha256 && one?.federation 
 const paths = () => ({
   data: $("data").value.trim(),
   mapping: $("mapping").value.trim(),
-  like: $("like").checked ? shown.offer.like : "",
+  like: shown.last ? shown.sha256 : $("like").checked ? shown.offer.like : "",
 });
 const counted = (count, noun) => `${count} ${noun}${count === 1 ? "" : "s"}`;
 
@@ -142,7 +150,9 @@ function entry(study, where) {
     element("p", "none", study.sha256.slice(0, 12) + where),
   );
   button.setAttribute("aria-current", isSame(study, chosen));
+  button.value = study.sha256; // so that fill() keeps no button of another study
   button.onclick = () => {
+    if (!isSame(study, chosen)) drawNoStudy();
     chosen = study;
     refresh();
   };
@@ -180,13 +190,35 @@ function drawResults({ results, summaries, errors, only_validates }) {
 function drawOffer() {
   $("offer").hidden = !shown.offer;
   $("offered").textContent = shown.offer?.text ?? "";
-  $("mapping").placeholder = $("like").checked ? "as in the earlier approval" : "mapping.toml in the site's folder";
+  const usual = $("like").checked ? "as in the earlier approval" : "mapping.toml in the site's folder";
+  $("mapping").placeholder = shown.last?.mapping ?? usual;
+  $("changed").textContent = shown.last?.note ?? "";
+}
+
+function show(study, pane) {
+  shown = study;
+  for (const id of ["study", "unreadable"]) $(id).hidden = id !== pane;
+  for (const button of document.querySelectorAll(".decides")) button.hidden = !(study && DECISIONS[button.value].isPossible(study));
+}
+
+const drawNoStudy = () => show(null, "");
+
+// Nobody approves what the page cannot show, but no error may hinder a withdrawal.
+function drawUnreadable(study, cause) {
+  show(study, "unreadable");
+  fill(
+    "cause",
+    element("h2", "", `Study ${study.name}`),
+    element("p", "none", `Hash: ${study.sha256}`),
+    element("p", TONES[study.state], `It is ${study.state}.`),
+    element("p", "notice bad", cause),
+  );
 }
 
 function drawStudy(study) {
-  const isOther = !isSame(study, shown);
-  if (isOther || study.offer?.like !== shown.offer?.like) $("like").checked = false;
-  shown = study;
+  const isOther = !isSame(study, filledFrom);
+  if (isOther || study.offer?.like !== shown?.offer?.like) $("like").checked = false;
+  show(study, "study");
   const { review, report, errors } = study;
   drawTerms(study);
   drawProgress(study.progress);
@@ -196,21 +228,21 @@ function drawStudy(study) {
   fill("report", title, facts(report.facts, study.is_intact ? "" : "audit log"), Object.entries(report.parts).map(part));
   fill("errors", element("p", "card", errors.length ? study.before_release : "The site has kept no error."), errors.map(failure));
   $("errors-tab").textContent = errors.length ? `Errors (${errors.length})` : "Errors";
-  $("decisions").hidden = $("data-form").hidden = study.state === "retracted";
-  for (const button of $("decisions").children) button.hidden = !DECISIONS[button.value].from.includes(study.state);
+  $("data-form").hidden = study.state === "retracted";
+  $("decisions").hidden = [...$("decisions").children].every((button) => button.hidden);
   $("decisions").firstElementChild.textContent = study.state === "approved" ? "Approve again…" : "Approve…";
-  if (isOther) resetForms();
+  if (isOther || study.decided_at !== filledFrom.decided_at) fillForm();
+  if (isOther) openTab("terms");
 }
 
-function resetForms() {
-  $("study").hidden = false;
+function fillForm() {
+  filledFrom = shown;
   $("data").value = shown.data;
   $("mapping").value = "";
   for (const one of document.querySelectorAll(".of-table")) one.hidden = !shown.columns.length;
   $("check").textContent = shown.has_files ? "Check the scans" : "Check the table";
   $("layout").hidden = !shown.has_files;
   drawFit();
-  openTab("terms");
 }
 
 function drawFit({ lines = [], columns = [], faults = [], slices = [] } = {}) {
@@ -242,18 +274,22 @@ async function checkTable(event) {
   const fit = await ask({ ...about(study, "fit"), ...paths() }).catch((error) => ({ lines: [error.message] }));
   $("check").disabled = false;
   drawProgress("");
-  if (isSame(study, shown) && asked === JSON.stringify(paths())) drawFit(fit);
+  if (isSame(study, shown) && !$("study").hidden && asked === JSON.stringify(paths())) drawFit(fit);
 }
 
 function askToConfirm(action) {
   const approves = action === "approve";
   if (approves && !$("data-form").reportValidity()) return;
-  const { verb, consequence } = DECISIONS[action];
-  const question = { ...about(shown, action), ...(approves && paths()) };
+  const { verb, consequence, ofApproved } = DECISIONS[action];
+  const question = { ...about(shown, action), ...(approves && { ...paths(), decided_at: shown.decided_at }) };
   const mapping = question.mapping || $("mapping").placeholder;
   const lines = [approves ? `${consequence} ${shown.isolation}` : consequence, "", `Hash: ${question.sha256}`];
   if (approves) lines.push(`Data: ${question.data}`);
-  if (approves && (question.like || question.mapping)) lines.push(`Mapping: ${mapping}`);
+  if (approves && shown.columns.length) lines.push(`Mapping: ${mapping}`);
+  if (approves && !question.mapping && shown.last?.note) lines.push(shown.last.note);
+  if (!approves && shown.approved_versions.some((one) => one !== shown.sha256)) {
+    lines.push(`${ofApproved} ${shown.approved_versions.map((one) => one.slice(0, 12)).join(", ")}`);
+  }
   if (approves && shown.budget_note) lines.push(shown.budget_note);
   const fields = approves ? ["trainings", "evaluations"] : ["reason"];
   openDialog(question, verb, `the study ${shown.name}`, lines.join("\n"), fields);
@@ -297,13 +333,16 @@ async function decide(event, question) {
 async function refresh() {
   try {
     const site = await ask();
-    // The site deletes old retracted studies.
-    if (!site.studies.some((one) => isSame(one, chosen))) chosen = site.studies[0];
-    const study = chosen;
+    chosen ??= site.studies[0];
+    const study = site.studies.find((one) => isSame(one, chosen));
     drawSite(site);
-    const details = study && (await ask(about(study, "show")));
-    if (details && study === chosen) drawStudy({ ...site.studies.find((one) => isSame(one, study)), ...details });
-    $("trouble").textContent = "";
+    // The site deletes old retracted studies.
+    $("trouble").textContent = chosen && !study ? `The site no longer has the study ${chosen.name}. Choose another.` : "";
+    if (!study) return drawNoStudy();
+    const details = await ask(about(study, "show")).catch((error) => ({ cause: error.message }));
+    if (!isSame(study, chosen)) return;
+    if (details.cause) drawUnreadable(study, details.cause);
+    else drawStudy({ ...study, ...details });
   } catch (error) {
     $("trouble").textContent = error.message;
     $("connection").textContent = "";
@@ -318,7 +357,7 @@ async function keepFresh() {
 }
 
 for (const button of $("tabs").children) button.onclick = () => openTab(button.value);
-for (const button of $("decisions").children) button.onclick = () => askToConfirm(button.value);
+for (const button of document.querySelectorAll(".decides")) button.onclick = () => askToConfirm(button.value);
 $("data-form").onsubmit = checkTable;
 $("data-form").oninput = () => drawFit();
 $("like").onchange = () => {

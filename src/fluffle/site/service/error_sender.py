@@ -1,12 +1,13 @@
 """Sends the errors that a site's people have released, each of them once.
 
-If the site is offline, a text waits for the connection. It is dropped if the site is stopped or its
-policy changes during this wait.
+No text of a withdrawn study leaves. If the site is offline, a text waits for the connection. It is
+dropped if the site is stopped, its policy changes, or the study is withdrawn during this wait.
 """
 
 from __future__ import annotations
 
 import time
+from functools import partial
 
 from fluffle.schemas.study.proposals import ReleasedError
 from fluffle.site.gate.budgets import HOUR_S
@@ -40,8 +41,9 @@ class ErrorSender:
                 who = release.model_dump(exclude={"failure"})
                 gate.record("release", study=one.study, error=one.id, **who)
                 self._logged.add(one.id)
-            if one.id in self._sent or not may_send:
+            is_allowed = partial(self._failures.may_leave, one.study)
+            if one.id in self._sent or not (may_send and is_allowed()):
                 continue
             letter = ReleasedError(study=one.study, run_id=one.run_id, text=one.text)
-            if gate.send_letter(letter, study=one.study, error=one.id, by=release.by):
+            if gate.send_letter(letter, is_allowed, study=one.study, error=one.id, by=release.by):
                 self._sent.add(one.id)

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import time
 from collections import Counter
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import cached_property
 from pathlib import Path
@@ -45,7 +46,7 @@ BEFORE_RELEASE = (
 
 
 class Inputs(NamedTuple):
-    """The data that a person names for a study."""
+    """The data that a person names for a study. What is not named stays as last approved."""
 
     data: Path | None
     mapping_file: Path | None = None
@@ -53,6 +54,16 @@ class Inputs(NamedTuple):
     like: str = ""
     #: Tells the person how far the check of files is.
     progress: Progress | None = None
+
+
+class _Mapping(NamedTuple):
+    """A mapping for an approval."""
+
+    table: TableMapping | None
+    #: As ``Decision.mapping_file``.
+    file: str | None
+    #: Tells the person where it comes from.
+    origin: str
 
 
 class ShownError(NamedTuple):
@@ -93,6 +104,24 @@ class SiteStudy:
     def earlier(self) -> StoredStudy | None:
         """The approved study of the same name, if this one may follow it."""
         return approved_before(self.kept, self.stored.all())
+
+    @cached_property
+    def last_approval(self) -> Decision | None:
+        """The study's newest approval, even if it is withdrawn. The next one starts from it."""
+        own = [one for one in self.stored.decisions() if one.study == self.kept.sha256]
+        return next((one for one in reversed(own) if one.state == "approved"), None)
+
+    @property
+    def approved_versions(self) -> list[StoredStudy]:
+        """The approved studies of this name, which a withdrawal ends."""
+        return [one for one in self.stored.versions(self.kept.study.name) if one.approval]
+
+    @property
+    def sandbox_note(self) -> str:
+        """What a person must know if a new approval would no longer require the sandbox."""
+        was_required = self.last_approval and self.last_approval.sandbox
+        is_lost = was_required and not self._policy.code.sandbox
+        return "The last approval required the sandbox. The new one does not." if is_lost else ""
 
     @property
     def packages_note(self) -> str:
@@ -142,7 +171,8 @@ class SiteStudy:
             state = "This text is not released."
             if by := released_by.get(one.id):
                 has_left = one.id in self.disclosures.studies[one.study].released
-                state = f"Released by {by}, {'and sent' if has_left else 'but not sent yet'}."
+                why = "yet" if failures.may_leave(one.study) else "while the study is withdrawn"
+                state = f"Released by {by}, {'and sent' if has_left else f'but not sent {why}'}."
             shown.append(
                 ShownError(
                     one.id, title, escape_unprintable(one.text), bool(by), escape_unprintable(state)
@@ -167,7 +197,21 @@ class SiteStudy:
 
     def fit(self, inputs: Inputs) -> TableMatch:
         """Returns how a table fits the study's columns."""
-        return self._fit(self._place(inputs), self._mapping(inputs), inputs.progress)
+        return self._fit(self._place(inputs), self._mapping(inputs).table, inputs.progress)
+
+    def amounts(
+        self, trainings: int | None = None, evaluations: int | None = None
+    ) -> tuple[int | None, int | None]:
+        """Returns both amounts. One that is not given is as last approved, or else as asked."""
+        kept, last = self.kept, self.last_approval
+        if trainings is None:
+            trainings = last.trainings if last else kept.asked
+        if evaluations is None and last:
+            evaluations = last.evaluations
+        if evaluations is None:
+            as_asked = trainings in (0, kept.asked)
+            evaluations = (kept.default_evaluations or trainings) if as_asked else trainings
+        return trainings, evaluations
 
     def approve(
         self,
@@ -181,21 +225,21 @@ class SiteStudy:
         self.stored.check_open(kept)
         place = self._place(inputs)
         self._check_policy()
-        mapping = None
+        mapping = _Mapping(None, None, "")
         notes = []
         if kept.study.columns or inputs.mapping_file:
             mapping = self._mapping(inputs)
-            notes = self._check_fit(place, mapping, inputs)
-        trainings = kept.asked if trainings is None else trainings
-        if evaluations is None:
-            as_asked = trainings in (0, kept.asked)
-            evaluations = (kept.default_evaluations or trainings) if as_asked else trainings
+            notes = self._check_fit(place, mapping, inputs.progress)
+        if note := self.sandbox_note:
+            notes.append(note)
+        trainings, evaluations = self.amounts(trainings, evaluations)
         validates = trainings == 0 or kept.study.lets_validate(self.site.name)
         self.stored.decide(
             kept,
             "approved",
             data=place,
-            mapping=mapping,
+            mapping=mapping.table,
+            mapping_file=mapping.file if mapping.table else None,
             trainings=trainings,
             evaluations=evaluations,
             person=person,
@@ -220,13 +264,33 @@ class SiteStudy:
     def reject(self, reason: str, person: str) -> list[str]:
         """Store a rejection."""
         self.stored.decide(self.kept, "rejected", reason=reason, person=person)
-        return [f"rejected the {self.kept}"]
+        stays = "stays approved. To stop it, withdraw."
+        return [f"rejected the {self.kept}", *(f"The {v} {stays}" for v in self.approved_versions)]
 
     def withdraw(self, reason: str, person: str) -> list[str]:
-        """Take back an approval."""
-        self.stored.decide(self.kept, "withdrawn", reason=reason, person=person)
-        stays = "Updates that were sent stay in the model."
-        return [f"withdrew the approval of the {self.kept}. {stays}"]
+        """Take back the approvals of all versions of the study."""
+        ended = self.approved_versions or [self.kept]
+        self.stored.decide(ended[-1], "withdrawn", reason=reason, person=person)
+        elsewhere = [
+            f"The {one.kept} of the federation {one.federation} stays approved."
+            for one in studies_of(self.site)
+            if one.kept.approval and one.kept.study.name == self.kept.study.name
+        ]
+        return [
+            *(f"withdrew the approval of the {one}" for one in ended),
+            "Updates that were sent stay in the model.",
+            *elsewhere,
+        ]
+
+    def changed_mapping(self, approval: Decision) -> Path | None:
+        """Returns the file of an approval's mapping, if it now differs from the approval's copy."""
+        file = self.site.folder / (approval.mapping_file or MAPPING)
+        if not (self.kept.study.columns and file.exists()):
+            return None
+        with suppress(UserError):
+            if read_mapping(self.site.folder, file) == approval.mapping:
+                return None
+        return file
 
     def here(self, place: str) -> Path:
         """Returns this process's path for a path of the running site."""
@@ -234,21 +298,42 @@ class SiteStudy:
         return outside if outside.exists() else Path(place)
 
     def _approval_of(self, digits: str) -> Decision:
-        other = find_study(self.site, digits, self.federation).kept
-        if other.approval is None:
+        other = find_study(self.site, digits, self.federation)
+        if other.last_approval is None:
             raise UserError(
-                f"The {other} is {other.shown_state}, so it has no data. Name the data."
+                f"The {other.kept} is {other.kept.shown_state}, so it has no data. Name the data."
             )
-        return other.approval
+        return other.last_approval
 
-    def _mapping(self, inputs: Inputs) -> TableMapping | None:
-        if inputs.like and not inputs.mapping_file:
-            return self._approval_of(inputs.like).mapping
-        return read_mapping(self.site.folder, inputs.mapping_file)
+    def _mapping(self, inputs: Inputs) -> _Mapping:
+        last = self._approval_of(inputs.like) if inputs.like else self.last_approval
+        if inputs.mapping_file or last is None:
+            return self._mapping_in(inputs.mapping_file)
+        if not inputs.like and (file := self.changed_mapping(last)):
+            if last.mapping and not last.mapping_file:  # the file may be that of another study
+                raise UserError(
+                    f"{file} differs from the approved mapping. To use this file, name it with "
+                    f"--mapping. To keep the approved one, give --like {last.study[:SHORT]}."
+                )
+            new = self._mapping_in(file)
+            return new._replace(origin=f"{new.origin} It has changed since the last approval.")
+        origin = f"The mapping is that of the approval of {last.study[:SHORT]}."
+        if last.mapping is None:
+            origin = f"The approval of {last.study[:SHORT]} has no mapping."
+        return _Mapping(last.mapping, last.mapping_file, origin)
+
+    def _mapping_in(self, named: Path | None) -> _Mapping:
+        usual = self.site.folder / MAPPING
+        file = named or usual
+        stored = MAPPING if file.resolve() == usual.resolve() else str(file.absolute())
+        table = read_mapping(self.site.folder, named)
+        return _Mapping(table, stored, f"The mapping is the file {file}.")
 
     def _place(self, inputs: Inputs) -> str:
         """Returns the path under which the running site finds the data."""
-        if inputs.data is None and not inputs.like:
+        last = self._approval_of(inputs.like) if inputs.like else self.last_approval
+        data = inputs.data or (last and Path(last.data))
+        if data is None:
             offer = ""
             if self.earlier and (approval := self.earlier.approval):
                 offer = (
@@ -256,7 +341,6 @@ class SiteStudy:
                     f"{approval.study[:SHORT]}."
                 )
             raise UserError(f"The option --data is missing. Name the study's data.{offer}")
-        data = inputs.data or Path(self._approval_of(inputs.like).data)
         if self._container is not None:
             return self._container.inside(data)
         if not data.exists():
@@ -279,20 +363,15 @@ class SiteStudy:
             of_runs = match_study_data(self.here(place), columns, mapping)
         return of_runs if of_runs.misfits else _compared(fit, of_runs)
 
-    def _check_fit(self, place: str, mapping: TableMapping | None, inputs: Inputs) -> list[str]:
-        file = inputs.mapping_file or self.site.folder / MAPPING
-        origin = f"The mapping is the file {file}."
-        copied = f"The approval has a copy of {file}. After a change of this file, approve again."
-        if inputs.like and not inputs.mapping_file:
-            copied = f"The mapping is that of the approval of {inputs.like[:SHORT]}."
-            origin = f"{copied} For another one, name its file."
-        fit = self._fit(place, mapping, inputs.progress)
+    def _check_fit(self, place: str, mapping: _Mapping, progress: Progress | None) -> list[str]:
+        fit = self._fit(place, mapping.table, progress)
         try:
             fit.check()
         except UserError as error:
-            raise UserError(f"{error} {origin}") from None
+            raise UserError(f"{error} {mapping.origin} For another one, name its file.") from None
+        copied = f"{mapping.origin} The approval has a copy, so after a change, approve again."
         faults = [f"{one.column.name}: {one.text}" for one in fit.columns if one.faults]
-        return [fit.verdict, *faults, *fit.notes, *([copied] if mapping else [])]
+        return [fit.verdict, *faults, *fit.notes, *([copied] if mapping.table else [])]
 
     def _check_policy(self) -> None:
         study = self.kept.study

@@ -12,6 +12,9 @@
     retracted <──> waiting ──> approved <──> withdrawn
                       └──> rejected ──┘
 
+Studies of one name are *versions* of each other. An approval or a rejection is about one version.
+A withdrawal ends the approvals of all of them.
+
 The running site stores proposals, and commands add decisions. So a decision needs no restart.
 
 A site keeps at most 50 waiting and 20 retracted proposals.
@@ -20,12 +23,14 @@ A site keeps at most 50 waiting and 20 retracted proposals.
 from __future__ import annotations
 
 import getpass
+import json
 import logging
 import os
 import shutil
 import time
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import cache
 from pathlib import Path
 
 from filelock import FileLock
@@ -76,6 +81,8 @@ class Decision(StudyStatus):
     data: str = ""
     #: For an approval: how these data become the study's columns.
     mapping: TableMapping | None = None
+    #: The file of which the mapping is a copy, from the site's folder. Not every approval names it.
+    mapping_file: str | None = None
     #: For an approval: how many results may leave. None: any number, as in approvals of 0.3.0.
     trainings: int | None = None
     evaluations: int | None = None
@@ -199,8 +206,42 @@ class StudyStore:
                 kept.append(StoredStudy(sha256, study, received_at, decision, *proposed))
         return sorted(kept, key=_last_change)
 
+    def versions(self, name: str) -> list[StoredStudy]:
+        """Returns the studies of this name, in the order of ``all``."""
+        return [one for one in self.all() if one.study.name == name]
+
     def decisions(self) -> list[Decision]:
         """Returns all decisions, the oldest first."""
+        return self._for_all_versions(self._stored_decisions())
+
+    def withdrawn(self) -> set[str]:
+        """Returns the hashes of the studies that are withdrawn now."""
+        states = {decision.study: decision.state for decision in self.decisions()}
+        return {sha256 for sha256, state in states.items() if state == "withdrawn"}
+
+    def _for_all_versions(self, decisions: list[Decision]) -> list[Decision]:
+        """Returns the decisions, with a copy of each withdrawal for the other approved versions."""
+        name_of = cache(self._name_of)
+        approved: dict[str, None] = {}
+        complete: dict[tuple[str, float], Decision] = {}
+        for decision in decisions:
+            covered = [decision.study]
+            if decision.state == "withdrawn" and (name := name_of(decision.study)):
+                covered += [one for one in approved if name_of(one) == name]
+            for study in covered:
+                complete[study, decision.decided_at] = decision.model_copy(update={"study": study})
+                approved.pop(study, None)
+            if decision.state == "approved":
+                approved[decision.study] = None
+        return [*complete.values()]
+
+    def _name_of(self, sha256: str) -> str:
+        """Ignores the hash, so that a change of a withdrawn study's file revives no other."""
+        with suppress(OSError, ValueError, LookupError, TypeError):
+            return str(json.loads((self._folder / sha256 / _STUDY).read_bytes())["name"])
+        return ""
+
+    def _stored_decisions(self) -> list[Decision]:
         if not self._decisions.exists():
             return []
         try:
@@ -225,6 +266,7 @@ class StudyStore:
         *,
         data: str = "",
         mapping: TableMapping | None = None,
+        mapping_file: str | None = None,
         reason: str = "",
         person: str = "",
         trainings: int | None = None,
@@ -246,6 +288,7 @@ class StudyStore:
             decided_at=time.time(),
             by=signature(person),
             mapping=mapping,
+            mapping_file=mapping_file,
             data=data,
             trainings=trainings,
             evaluations=evaluations,
@@ -254,8 +297,8 @@ class StudyStore:
         )
         with explain_os_errors(f"write {self._decisions}"), FileLock(self._folder / ".lock"):
             self.check_open(kept)
-            text = _DECISIONS.dump_json([*self.decisions(), decision], indent=1, exclude_none=True)
-            replace_file(self._decisions, text)
+            made = self._for_all_versions([*self._stored_decisions(), decision])
+            replace_file(self._decisions, _DECISIONS.dump_json(made, indent=1, exclude_none=True))
 
     def check_open(self, kept: StoredStudy) -> None:
         """Refuse a study that is retracted, even if it was not when ``kept`` was read."""

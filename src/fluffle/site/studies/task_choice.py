@@ -4,7 +4,7 @@
                                                     ├─ rejected, withdrawn ──> refuse
                                                     └─ waiting, or none ─┐
     the site's own task <────────────────────────────────────────────────┘
-        ├─ is the run's task ──> the own task
+        ├─ is the run's task, and no study of the run's name is rejected or withdrawn ──> this task
         └─ else ──> refuse
 
 No code is imported here.
@@ -98,8 +98,10 @@ class TaskChoice:
         related = self._related_studies(plan)
         if decided := _last_decided(plan, related):
             self._use_study(plan.run, decided)
-        elif not self._has_chosen(plan.run, None):
-            self._use_own(plan, plan.run, related)
+        else:
+            if not self._has_chosen(plan.run, None):
+                self._use_own(plan, plan.run, related)
+            self._check_not_refused(plan.run)
         self._basis = basis
         return self._choice
 
@@ -139,10 +141,12 @@ class TaskChoice:
         if stamp == self._studies.stamp():
             return True
         try:
-            decided = _last_decided(plan, self._related_studies(plan))
+            if decided := _last_decided(plan, self._related_studies(plan)):
+                return decided.state == "approved"
+            self._check_not_refused(self._choice.run)
         except UserError:  # the next choice reports it
             return False
-        return decided.state == "approved" if decided else self._choice.approval is None
+        return self._choice.approval is None
 
     def is_withdrawn(self, choice: ChosenTask) -> bool:
         """Returns whether this choice has a study that is no longer approved."""
@@ -150,6 +154,12 @@ class TaskChoice:
             return False
         states = {decision.study: decision.state for decision in self._studies.decisions()}
         return states.get(choice.approval.study) != "approved"
+
+    def _check_not_refused(self, run: RunTask) -> None:
+        """The site's own task must not train a refused study whose settings have changed."""
+        for kept in self._studies.versions(run.experiment) if self._studies else ():
+            if kept.decision and not kept.approval:
+                raise _refusal(kept)
 
     def _related_studies(self, plan: Plan) -> list[StoredStudy]:
         """Returns the studies with the run's name and code."""
@@ -161,7 +171,7 @@ class TaskChoice:
         assert kept.decision is not None
         if kept.state != "approved":
             self.forget()
-            raise OtherTask(f"{WITHDRAWN if kept.state == 'withdrawn' else REJECTED}the {kept}")
+            raise _refusal(kept)
         if not self._has_chosen(run, kept.decision):
             self.forget()
             source = study_source(self._studies, kept, Path(kept.decision.data))
@@ -232,6 +242,10 @@ def _last_decided(plan: Plan, related: list[StoredStudy]) -> StoredStudy | None:
     # A decision about a study with less protection does not overrule one about this very study.
     decided = [one for one in decided if one.study.is_exactly(plan)] or decided
     return decided[-1] if decided else None
+
+
+def _refusal(kept: StoredStudy) -> OtherTask:
+    return OtherTask(f"{WITHDRAWN if kept.state == 'withdrawn' else REJECTED}the {kept}")
 
 
 def _no_study(plan: Plan, run: RunTask) -> str:

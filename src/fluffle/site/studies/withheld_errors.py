@@ -70,6 +70,7 @@ class WithheldErrors:
     """Reads and writes the errors of one site in one federation."""
 
     def __init__(self, studies: StudyStore) -> None:
+        self._studies = studies
         self._folder = studies.records.absolute() / STUDIES
         self._releases = self._folder / "releases.json"
 
@@ -95,18 +96,26 @@ class WithheldErrors:
         """Returns the releases of all studies, the oldest first."""
         return _read(self._releases, _RELEASES)
 
-    def stamp(self) -> tuple[int, int]:
-        """Returns a value that changes with every release. This is cheap."""
+    def may_leave(self, study: str) -> bool:
+        """Returns whether the decisions let a study's released texts leave. For any thread."""
+        with suppress(UserError):
+            return study not in self._studies.withdrawn()
+        return False
+
+    def stamp(self) -> object:
+        """Returns a value that changes with every release and decision. This is cheap."""
         with suppress(OSError):
             status = self._releases.stat()
-            return status.st_mtime_ns, status.st_size
-        return 0, 0
+            return status.st_mtime_ns, status.st_size, self._studies.stamp()
+        return ()
 
     def release(self, study: str, error_id: str, person: str) -> WithheldError:
         """Allow the running site to send one text."""
         failure = next((one for one in self.of(study) if one.id == error_id), None)
         if failure is None:
             raise UserError("The study has no error with this id. Read its errors again.")
+        if study in self._studies.withdrawn():
+            raise UserError("The study is withdrawn, so nothing of it leaves. Approve it first.")
         with explain_os_errors(f"write {self._releases}"), FileLock(self._folder / ".lock"):
             earlier = self.releases()
             if any(one.failure.id == error_id for one in earlier):
