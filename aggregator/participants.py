@@ -186,6 +186,10 @@ class Participants(Observer):
 
     def on_event(self, event: Event, envelope: Envelope) -> list[Effect]:
         """Note an event of this run. Returns what the coordinator does about it."""
+        if event.kind == "evaluating":
+            if event.version is not None and self.senders.may_speak_for(None, envelope.user_id):
+                self._ledger.record_announcement(event.worker, event.version)
+            return []
         if CRASHED in envelope.headers and self._is_from_pooled_worker(event, envelope.user_id):
             return self._on_crash(event, _count(envelope, MEMORY))
         device = printable(str(envelope.headers.get(TRAINED_ON, "")), MAX_DEVICE_NAME)
@@ -244,6 +248,7 @@ class Participants(Observer):
                 return coordinator.on_left(client, now)
             case "unable":  # a site with a privacy budget reports no failure
                 return coordinator.on_unable(client, event.reason or "", now, event.run)
+        return []
 
     def _is_trusted(self, event: Event, client: str, sender: str | None) -> bool:
         """Returns whether an event about this client may decide about waiting."""

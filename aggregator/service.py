@@ -215,6 +215,11 @@ class AggregatorService:
         if self._leader is not None and self.outcome is None:
             self._ledger.record_lost(where, Traffic(1, bytes_up, bytes_down))
 
+    def record_announcement(self, evaluator: str, version: int) -> None:
+        """Keep the weights of a version that a simulation begins to evaluate."""
+        if self._leader is not None and self.outcome is None:
+            self._ledger.record_announcement(evaluator, version)
+
     def flush(self) -> None:
         """Write the kept updates of the open buffer to their file."""
         self._ledger.flush()

@@ -325,19 +325,21 @@ class Evaluation(Message):
 
 class Event(Message):
     """A message that informs people, and may be lost. Events decide only for whom a version
-    waits, and tell of a site's withdrawal.
+    waits and which weights stay, and tell of a site's withdrawal.
     """
 
     type: ClassVar[str] = "event"
 
     #: unable: this worker cannot read the run's models; ``reason`` names the unknown part.
     #: left, with a ``reason``: it stands by, and may join again.
-    kind: Literal["joined", "training", "left", "unable"]
+    #: evaluating: an evaluator begins to measure ``version``.
+    kind: Literal["joined", "training", "left", "unable", "evaluating"]
     worker: Name
     client: Name | None = None
     slots: Slots | None = None
     peak_rss_mb: FiniteFloat | None = None
     reason: Text | None = None
+    version: Count | None = None
 
 
 class StateRequest(Message):

@@ -72,6 +72,7 @@ _LATER: Mapping[str, Callable[[str], object]] = {
     "duplicates": int,
     "buffer_file": str,
     "arithmetic": _check_json_list,
+    "announced": _check_json_list,
     "best": _check_best_record,
 }
 

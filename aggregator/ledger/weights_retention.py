@@ -1,30 +1,42 @@
-"""Finds out which weights files a run still needs, and which version is the best one."""
+"""Finds out which weights files a run still needs, and which version is the best one.
+
+The aggregator makes newer versions while one is evaluated, and any evaluation may show that its
+version is the best. So an evaluator announces each version that it begins to measure, and the
+ledger keeps these weights until the result arrives. An announcement takes time, too, so the newest
+versions without an evaluation stay as well.
+"""
 
 from __future__ import annotations
 
 import json
+from collections.abc import Sequence
 
 from fluffle.aggregator.coordinator.site_metric_means import LAG
 from fluffle.aggregator.ledger.reader import LedgerReader
 from fluffle.aggregator.strategies.evaluation_score import score_of
+from fluffle.base.sizes import MIB
 from fluffle.schemas import Evaluation
 
-#: The aggregator makes newer versions while a version is evaluated. So the run folder keeps the
-#: weights of versions whose evaluation may still arrive. The first number limits how many weights
-#: files are kept for evaluations. The second number limits how many versions are searched for these
-#: files.
-MAY_BE_BEST = 8
+#: So many versions may wait for an evaluation. Small models make versions quickly, so more of them
+#: may wait, as far as they fit into the bytes.
+AWAITED = 8
+_AWAITED_IF_SMALL = 64
+_AWAITED_BYTES = 64 * MIB
+#: Announcements leave room for so many of the newest versions.
+_NEWEST = 2
+#: How many versions are searched for the first one whose evaluation is due.
 _LOOK_BACK = 1000
+#: The key of ``meta`` with the evaluators and versions of the open announcements, oldest first.
+ANNOUNCED = "announced"
+
+Announcement = tuple[str, int]
 
 
-def needed_files(ledger: LedgerReader, keep: int, every_updates: int, replays: bool) -> set[str]:
-    """Returns the names of the weights files that the run still needs. The run needs the files of
-    the last versions, of the best version and of the open buffer, the clients' files,
-    and the files for a replay.
+def needed_files(ledger: LedgerReader, keep: int, replays: bool) -> set[str]:
+    """Returns the names of the files of the last versions, of the best version and of the open
+    buffer, the clients' files, and the files for a replay.
     """
     rows = ledger.query("SELECT file FROM versions ORDER BY version DESC LIMIT ?", keep)
-    rows += _being_evaluated(ledger, every_updates)
-    rows += _being_measured_at_sites(ledger)
     if (best := ledger.best()) is not None:
         rows.append((best[1],))
     if replays:
@@ -32,6 +44,52 @@ def needed_files(ledger: LedgerReader, keep: int, every_updates: int, replays: b
     buffer_file = ledger.meta.get("buffer_file")
     names = {name for (name,) in rows} | {*ledger.cache_files(), *ledger.state_files().values()}
     return names | ({buffer_file} if buffer_file else set())
+
+
+def awaited_files(ledger: LedgerReader, every_updates: int) -> set[str]:
+    """Returns the names of the files of the versions whose evaluation may still arrive."""
+    at_sites = ledger.has_site_results()
+    if not (every_updates or at_sites):
+        return set()
+    newest = ledger.latest_version()
+    ((evaluated,),) = ledger.query("SELECT COALESCE(MAX(version), -1) FROM evaluations")
+    size = (ledger.store.folder / ledger.file_of(newest)).stat().st_size
+    room = max(AWAITED, min(_AWAITED_IF_SMALL, _AWAITED_BYTES // size))
+    versions = [version for _, version in reversed(_announced(ledger))]
+    first = evaluated + 1
+    if at_sites:  # a mean waits for sites that are behind
+        room = max(room, LAG + 1)
+        shared = (
+            "SELECT DISTINCT version FROM site_results WHERE version > ? ORDER BY 1 DESC LIMIT ?"
+        )
+        versions += [version for (version,) in ledger.query(shared, evaluated, room)]
+    elif evaluated >= 0:
+        first = _first_due(ledger, evaluated, every_updates)
+    versions = [*dict.fromkeys(versions)][: room - _NEWEST]
+    versions += range(newest, max(first - 1, newest - room), -1)
+    return {ledger.file_of(version) for version in [*dict.fromkeys(versions)][:room]}
+
+
+def with_announcement(ledger: LedgerReader, evaluator: str, version: int) -> str | None:
+    """Returns the ledger's announcements with this one; None if it changes nothing."""
+    known = _announced(ledger)
+    is_judged = ledger.count("evaluations WHERE version = ? AND worker = ?", version, evaluator)
+    if is_judged or (evaluator, version) in known or version > ledger.latest_version():
+        return None
+    return _as_record([*known, (evaluator, version)])
+
+
+def without_announcement(ledger: LedgerReader, evaluation: Evaluation) -> str:
+    """Returns the announcements that stay open. An evaluator's results arrive in order, so its
+    earlier announcements end, too.
+    """
+    return _as_record(
+        [
+            (evaluator, version)
+            for evaluator, version in _announced(ledger)
+            if evaluator != evaluation.worker or version > evaluation.version
+        ]
+    )
 
 
 def new_best(ledger: LedgerReader, evaluation: Evaluation) -> str | None:
@@ -48,34 +106,23 @@ def new_best(ledger: LedgerReader, evaluation: Evaluation) -> str | None:
     return None
 
 
-def _being_measured_at_sites(ledger: LedgerReader) -> list[tuple[str]]:
-    """Returns the weights files of the versions that may still get a mean over sites."""
-    if not ledger.has_site_results():
-        return []
-    return ledger.query(
-        "SELECT file FROM versions"
-        " WHERE version > (SELECT COALESCE(MAX(version), -1) FROM evaluations)"
-        " ORDER BY version DESC LIMIT ?",
-        LAG + 1,
-    )
+def _announced(ledger: LedgerReader) -> list[Announcement]:
+    return [(name, version) for name, version in json.loads(ledger.meta.get(ANNOUNCED, "[]"))]
 
 
-def _being_evaluated(ledger: LedgerReader, every_updates: int) -> list[tuple[str]]:
-    """Returns the weights files of the versions that the evaluator may be measuring now. These
-    versions are newer than the last evaluated version.
+def _as_record(announcements: Sequence[Announcement]) -> str:
+    """An evaluator that has died never ends its announcement, so newer ones push it out."""
+    return json.dumps(announcements[-_AWAITED_IF_SMALL:])
 
-    The weights of a version must still exist when its evaluation arrives, because the evaluation
-    may show that this version is the best one.
-    """
-    last = ledger.query("SELECT MAX(version) FROM evaluations")[0][0]
-    if last is None or not every_updates:
-        return []
-    return ledger.query(
-        "SELECT file FROM (SELECT version, file, SUM(updates) OVER (ORDER BY version) AS since"
+
+def _first_due(ledger: LedgerReader, evaluated: int, every_updates: int) -> int:
+    """Returns the first version that an evaluator may take after this one."""
+    rows = ledger.query(
+        "SELECT version FROM (SELECT version, SUM(updates) OVER (ORDER BY version) AS since"
         " FROM (SELECT * FROM versions WHERE version > ? ORDER BY version LIMIT ?))"
-        " WHERE since >= ? ORDER BY version LIMIT ?",
-        last,
+        " WHERE since >= ? ORDER BY version LIMIT 1",
+        evaluated,
         _LOOK_BACK,
         every_updates,
-        MAY_BE_BEST,
     )
+    return int(rows[0][0]) if rows else evaluated + _LOOK_BACK + 1

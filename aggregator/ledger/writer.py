@@ -38,7 +38,14 @@ from fluffle.aggregator.ledger.strategy_cache import (
 )
 from fluffle.aggregator.ledger.update_archive import Archive, ArchiveLocation
 from fluffle.aggregator.ledger.update_records import delete_buffered, insert_records
-from fluffle.aggregator.ledger.weights_retention import needed_files, new_best
+from fluffle.aggregator.ledger.weights_retention import (
+    ANNOUNCED,
+    awaited_files,
+    needed_files,
+    new_best,
+    with_announcement,
+    without_announcement,
+)
 from fluffle.aggregator.ledger.weights_store import StaleLeader, WeightsStore, start_hashing
 from fluffle.aggregator.strategies.base import model_of
 from fluffle.aggregator.strategies.extras import is_built_in
@@ -205,10 +212,8 @@ class Ledger(RunEntry):
             delete_other_states(self._db, states)
             self._forget_buffer()
             self._set(turn=made.turn, elapsed_s=elapsed_s)
-        needed = needed_files(self, keep, self._every_updates, self.keeps_updates)
-        if self._older is not None:
-            needed |= self._older.files(made.version)
-        self.store.keep(needed, self.epoch)
+        awaited = awaited_files(self, self._every_updates)
+        self.store.keep(self._needed_files(keep) | awaited, self.epoch)
 
     def save_buffer(self, saved: SaveBuffer, sizes: Mapping[str, int], elapsed_s: float) -> None:
         """Record a partial checkpoint of the open buffer. Raises: StaleLeader, UserError."""
@@ -362,6 +367,12 @@ class Ledger(RunEntry):
         others = "evaluations WHERE version = ? AND worker != ?"
         return self.count(others, version, worker) < MAX_EVALUATORS
 
+    def record_announcement(self, evaluator: str, version: int) -> None:
+        """Keep this version's weights until the evaluator's result arrives."""
+        if (announced := with_announcement(self, evaluator, version)) is not None:
+            with self._transaction():
+                self._set(**{ANNOUNCED: announced})
+
     def record_evaluation(
         self, evaluation: Evaluation, elapsed_s: float, heard: bool = False
     ) -> None:
@@ -393,6 +404,7 @@ class Ledger(RunEntry):
                     delete_means(self._db)
             if (best := new_best(self, evaluation)) is not None:
                 self._set(best=best)
+            self._set(**{ANNOUNCED: without_announcement(self, evaluation)})
 
     def record_site_result(self, site: str, evaluation: Evaluation) -> None:
         """Record the metrics that a site has measured on its held-out examples."""
@@ -421,6 +433,10 @@ class Ledger(RunEntry):
         """Record the end of the run. unused: the updates of the unfinished buffer. unfinished: the
         clients whose turns were still open.
         """
+        if status == "finished" and self.latest_version() >= 0:  # no further evaluation counts
+            self.check_lead()
+            keep = self.experiment.aggregation.keep_versions
+            self.store.keep(self._needed_files(keep), self.epoch)
         places = self._sync_archive()
         with self._transaction():
             self._add_records(unused, sizes, places)
@@ -440,6 +456,10 @@ class Ledger(RunEntry):
         super().close()
 
     # ---- inside
+
+    def _needed_files(self, keep: int) -> set[str]:
+        older = self._older.files(self.latest_version()) if self._older is not None else set()
+        return needed_files(self, keep, self.keeps_updates) | older
 
     def _add_entries(self, files: Mapping[str, str]) -> None:
         self._db.executemany("INSERT OR REPLACE INTO cache VALUES (?, ?)", files.items())

@@ -12,7 +12,7 @@ from fluffle.base.errors import UserError, describe, reraise_if_fatal
 from fluffle.base.memory import release_memory
 from fluffle.base.tracebacks import show_once
 from fluffle.broker import Envelope, WorkerPort
-from fluffle.schemas import Assignment, Evaluation, GlobalModel, Message, Plan, RunStamp
+from fluffle.schemas import Assignment, Evaluation, Event, GlobalModel, Message, Plan, RunStamp
 from fluffle.worker.data.reading_context import reading_context
 from fluffle.worker.engines.plan_cache import PlanCache
 from fluffle.worker.engines.registry import make_trainer
@@ -180,11 +180,20 @@ class EvaluatorService(Service):
         return False
 
     def _fetch_and_evaluate(self, received: ReceivedModel, cadence: EvaluationSchedule) -> None:
+        self._announce(received.model)
         whole = with_weights(received, self._port, self._id, self._shutdown.told)
         if whole is None or not cadence.knows(whole.model):
             return
+        if whole.model.version != received.model.version:  # a download brings the newest one
+            self._announce(whole.model)
         if cadence.due(whole.model) and (evaluation := self._evaluate(whole.model)) is not None:
             cadence.measured(evaluation)
+
+    def _announce(self, model: GlobalModel) -> None:
+        """Ask the aggregator to keep this version's weights, because it may be the best one."""
+        if not model.final:
+            event = Event(run=model.run, kind="evaluating", worker=self._id, version=model.version)
+            self._port.emit(Envelope.of(event))
 
     def _initialise(self, model: GlobalModel) -> None:
         """Build version 0 for a run that has only sites. A run without pooled clients

@@ -47,6 +47,7 @@ from fluffle.simulation.evaluations import DueEvaluation, Evaluations
 from fluffle.simulation.events import EVENTS, Clock, EventLog, Events
 from fluffle.simulation.in_flight import bundles_of, bytes_in_flight
 from fluffle.simulation.job_pool import Pool
+from fluffle.simulation.jobs import WORKER
 from fluffle.simulation.port import DirectPort
 from fluffle.simulation.trainings import Trainings
 from fluffle.simulation.unsaved_state import UnsavedState
@@ -235,7 +236,10 @@ class VirtualRun:
         facts = {"version": model.version, "updates": model.updates, "final": model.final}
         self._event_log.note("version", **facts)
         self._clients.give(model)
-        return self._evaluations.begin(model)
+        due = self._evaluations.begin(model)
+        if due is not None:
+            self.service.record_announcement(WORKER, model.version)
+        return due
 
     def _do_idle_work(self) -> None:
         """The run must now wait for a training. Meanwhile, do work that can be done at any time."""

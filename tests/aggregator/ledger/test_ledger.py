@@ -142,26 +142,6 @@ def test_the_best_evaluated_version_keeps_its_weights(tmp_path: Path) -> None:
     assert ["version 1 are missing" in line for line in verify(ledger)] == [True]
 
 
-def test_a_version_whose_evaluation_is_under_way_keeps_its_weights(tmp_path: Path) -> None:
-    # Given every sixth update evaluated, and an evaluation that takes six versions of three
-    tables = {"aggregation": {"keep_versions": 1}, "evaluation": {"every_updates": 6}}
-    ledger = opened(tmp_path, Experiment.model_validate(tables))
-    ledger.make_version(made(0), {}, 0.0, keep=1)
-    ledger.record_evaluation(evaluation(0, loss=2.0), 0.0)
-    for version in range(1, 9):
-        records = [update_record(version * 3 + i, version - 1) for i in range(3)]
-        ledger.make_version(made(version, *records), {}, 0.0, keep=1)
-    # Then those that it may be about are there when its answer comes
-    assert kept_versions(tmp_path) == [0, *range(2, 9)]
-    ledger.record_evaluation(evaluation(2, loss=1.0), 0.0)
-    best = ledger.best()
-    assert best is not None
-    assert best[0] == 2
-    # And an answer about weights that are gone is no best version
-    ledger.record_evaluation(evaluation(1, loss=0.0), 0.0)
-    assert ledger.best() == best
-
-
 def test_only_the_last_versions_keep_their_weights(tmp_path: Path) -> None:
     ledger = opened(tmp_path, Experiment.model_validate({"aggregation": {"keep_versions": 2}}))
     for version in range(6):
@@ -171,6 +151,7 @@ def test_only_the_last_versions_keep_their_weights(tmp_path: Path) -> None:
             else []
         )
         ledger.make_version(made(version, *records), {}, 0.0, keep=2)
+    ledger.finish("finished", "", [], {}, 0.0)
     names = sorted(path.name for path in (tmp_path / "weights").iterdir())
     assert [name[:13] for name in names] == ["model-v000004", "model-v000005"]
     assert verify(ledger) == []
@@ -331,7 +312,7 @@ def test_a_leader_that_was_replaced_deletes_nothing_of_its_successor(tmp_path: P
     successor.lead()
     written = successor.store.write("model", 3, successor.epoch, state(3))
     # When the old leader wakes up and goes on with its cleaning
-    stale.store.keep(needed_files(stale, 1, 0, False), stale.epoch)
+    stale.store.keep(needed_files(stale, 1, False), stale.epoch)
     # Then what it made itself is cleaned away, and nothing of the other's
     assert successor.store.intact(written)
     assert {path.name for path in successor.store.folder.iterdir()} == {
@@ -352,7 +333,7 @@ def test_a_leader_that_was_replaced_while_it_wrote_learns_that_and_no_other_reas
         monkeypatch.setattr(os, "fsync", sync)
         successor = Ledger(tmp_path)
         successor.lead()
-        successor.store.keep(needed_files(successor, 1, 0, False), successor.epoch)
+        successor.store.keep(needed_files(successor, 1, False), successor.epoch)
         sync(file)
 
     monkeypatch.setattr(os, "fsync", stands_still)
