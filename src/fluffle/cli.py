@@ -5,6 +5,7 @@ large.
 from __future__ import annotations
 
 import gc
+import io
 import os
 import sys
 from typing import TYPE_CHECKING, NoReturn
@@ -25,10 +26,10 @@ def main() -> None:
 
 def _main() -> None:
     from fluffle.base.imports import gc_disabled
-    from fluffle.base.terminal import replace_unencodable
 
     for stream in (sys.stdout, sys.stderr):
-        replace_unencodable(stream)
+        if isinstance(stream, io.TextIOWrapper):
+            stream.reconfigure(errors="backslashreplace")
 
     gc.freeze()  # so the collector also skips all that is imported later
     with gc_disabled():

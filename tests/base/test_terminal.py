@@ -9,7 +9,6 @@ import sys
 
 import pytest
 
-from fluffle.base.terminal import ALIKE
 from tests.toy import write_toy
 
 pytestmark = pytest.mark.slow
@@ -22,10 +21,19 @@ def command(*arguments, cwd, **settings):
     return subprocess.run(words, cwd=cwd, env=environment | settings, capture_output=True)
 
 
-def test_a_character_that_a_terminal_lacks_is_written_with_others():
-    assert "5 … 7 – é ü".encode("iso8859-1", ALIKE) == b"5 ... 7 - \xe9 \xfc"
-    told = json.dumps({"client": "Kö\U0001f407ln\udcc3"}, ensure_ascii=False)
-    assert json.loads(told.encode("ascii", ALIKE)) == {"client": "Kö\U0001f407ln\udcc3"}
+@pytest.mark.parametrize("form", ["text", "json"])
+def test_a_scripts_log_escapes_what_its_terminal_lacks(form):
+    script = (
+        "import logging\nfrom fluffle.base.logs import command_logging\n"
+        f"with command_logging('info', {form!r}):\n"
+        "    logging.getLogger('fluffle').info('K\\xf6ln \\U0001f407')"
+    )
+    environment = os.environ | {"PYTHONIOENCODING": "ascii"}
+    done = subprocess.run([sys.executable, "-c", script], env=environment, capture_output=True)
+    if form == "json":
+        assert "Köln \U0001f407" in json.loads(done.stdout).values()
+    else:
+        assert done.stdout.endswith(b"K\\xf6ln \\U0001f407\n")
 
 
 @pytest.mark.parametrize(

@@ -41,7 +41,7 @@ def test_a_byte_order_mark_changes_nothing(tmp_path: Path, read: Reader, text: s
 def test_a_windows_path_is_explained(tmp_path: Path, read: Reader, text: str, value: str) -> None:
     path = tmp_path / "site.toml"
     path.write_text(f'{text}data = "{value}"\n')
-    with pytest.raises(UserError, match=r"line \d, data = .*: write / instead of \\ in paths"):
+    with pytest.raises(UserError, match=r"line \d: write / instead of \\ in paths"):
         read(path)
 
 
@@ -57,5 +57,6 @@ def test_a_backslash_in_the_path_of_a_site_is_no_tab(tmp_path: Path) -> None:
 def test_an_error_does_not_show_the_password_of_the_broker(tmp_path: Path) -> None:
     path = tmp_path / "site.toml"
     path.write_text("broker = amqps://north:secret@hub\n")
-    with pytest.raises(UserError, match="amqps://north:…@hub: put the text in quotes"):
+    with pytest.raises(UserError, match="line 1, column 10") as raised:
         read_site(path)
+    assert "secret" not in str(raised.value)

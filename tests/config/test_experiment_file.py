@@ -96,11 +96,7 @@ def test_values_are_read_as_toml_and_else_as_strings(tmp_path: Path) -> None:
         ("[aggregation]\ndeterministic = true", "deterministic needs participation.mode"),
         ("aggregation = 3", "aggregation = 3: Input should be a valid dictionary"),
         ("[aggregation", "is not valid TOML"),
-        ("[task]\nname = “digits-lr”", 'line 2, name = “digits-lr”: write straight quotes, "…"'),
-        ("[task]\nname = digits-lr", "line 2, name = digits-lr: put the text in quotes"),
-        ("[training]\nlearning_rate = 0,1", "write a decimal point instead of the comma"),
-        ("[evaluation]\nby_client = True", "write true or false in small letters"),
-        ("[task]\nclients = 3\nclients = 4", "line 3, clients = 4: this name is in the file twice"),
+        ("[task]\nname = digits-lr", "is not valid TOML: Invalid value (at line 2, column 8)"),
     ],
 )
 def test_a_mistake_is_one_line_that_names_the_key(tmp_path: Path, text: str, says: str) -> None:

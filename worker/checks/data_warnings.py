@@ -1,5 +1,5 @@
 """Warns before a run if the examples are probably not what the user means, although a model can be
-trained on them. For example, only the training inputs were scaled.
+trained on them. For example, a class occurs only in the test examples.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from fluffle.worker.checks.logger import log
 from fluffle.worker.data.alignment import description_of
 from fluffle.worker.data.nested_arrays import are_continuous, is_structured, labels_of
 from fluffle.worker.data.spellings import is_index_name
-from fluffle.worker.keras_internals import function_of, layers_of
+from fluffle.worker.keras_internals import function_of
 from fluffle.worker.tasks.keras.clone import fixed_batch_size
 from fluffle.worker.tasks.keras.losses import loss_of
 from fluffle.worker.tasks.keras.sample_weights import weights_of
@@ -24,14 +24,6 @@ from fluffle.worker.type_aliases import Nested
 if TYPE_CHECKING:
     import keras
 
-#: The largest number of examples to look at.
-_SAMPLE = 1000
-#: If an example has more values than this, only about this number of its values is compared.
-_VALUES = 256
-#: There is a warning if the inputs of one part are this many times as large as those of the other.
-_LARGER = 20
-#: Data sorted by class cause a warning only if classes have this many examples on average.
-_MANY = 5
 #: With fewer examples, a column may equal the target by chance.
 _MIN_ROWS = 20
 #: The number of examples for which the model's outputs are looked at.
@@ -64,18 +56,14 @@ def warn_about_data(task: Task, model: keras.Model, has_test: bool = True) -> No
 def warn_without_model(task: Task, has_test: bool, has_inputs: bool, of_classes: bool) -> None:
     """Like ``warn_about_data``, for a task without a Keras model.
 
-    has_inputs: whether x has the inputs of both parts. of_classes: whether the targets are classes.
+    of_classes: whether the targets are classes.
     """
     try:
         x, y = map(_numbers_of, examples_of(task, "dataset"))
-        test_x, test_y = map(_numbers_of, examples_of(task, "test") if has_test else (None, None))
+        test_y = _numbers_of(examples_of(task, "test").y) if has_test else None
         _inspect_columns(task, x, y)
-        if y is not None:
-            _inspect_order(task, y)
         if of_classes and y is not None and test_y is not None:
             _compare_classes(y, test_y)
-        if has_inputs and x is not None and test_x is not None:
-            _compare_sizes("inputs", x, test_x)
     except Exception:  # as in ``warn_about_data``
         log.debug("looking for doubts about the examples failed", exc_info=True)
 
@@ -86,25 +74,18 @@ def _inspect_examples(task: Task, model: keras.Model, has_test: bool) -> None:
     if weights is not None and not weights.any():
         log.warning("all examples of dataset() have the weight 0, so there is nothing to learn")
     x, y = map(_numbers_of, of_training)
-    pair = examples_of(task, "test") if has_test else (None, None)
-    test_x, test_y = map(_numbers_of, pair)
+    test_y = _numbers_of(examples_of(task, "test").y) if has_test else None
     _inspect_columns(task, x, y)
     if y is not None:
         _inspect_targets(task, model, y)
         _inspect_metrics(task, model, y)
-        _inspect_order(task, y)
-    if y is not None and test_y is not None:
-        kind = keras_function_name(loss_of(task, model))
-        if kind.endswith("crossentropy"):
-            _compare_classes(y, test_y)
-        elif is_regression_loss(kind):
-            _compare_sizes("targets", y, test_y)
+    has_classes = keras_function_name(loss_of(task, model)).endswith("crossentropy")
+    if has_classes and y is not None and test_y is not None:
+        _compare_classes(y, test_y)
     if x is None:
         return
-    if test_x is not None and not task._fluffle.fold.holds_nothing_out:
-        _compare_sizes("inputs", x, test_x)
     count = fixed_batch_size(model) or _TRIED
-    _inspect_layers(task, model, _sample_evenly(x, count)[:count])
+    _inspect_layers(task, model, x[:: max(1, len(x) // count)][:count])
 
 
 def _numbers_of(part: Nested) -> NDArray[Any] | None:
@@ -113,13 +94,6 @@ def _numbers_of(part: Nested) -> NDArray[Any] | None:
         return None
     array = np.asarray(part)
     return array if array.dtype.kind in "biuf" and array.size else None
-
-
-def _sample_evenly(x: NDArray[Any], count: int = _SAMPLE) -> NDArray[Any]:
-    """Returns some examples, evenly spread over the data: at least ``count``, but fewer than
-    2 * ``count``. If there are fewer than ``count`` examples, returns all.
-    """
-    return x[:: max(1, len(x) // count)]
 
 
 def _inspect_columns(task: Task, x: NDArray[Any] | None, y: NDArray[Any] | None) -> None:
@@ -201,22 +175,6 @@ def _inspect_metrics(task: Task, model: keras.Model, y: NDArray[Any]) -> None:
             )
 
 
-def _inspect_order(task: Task, y: NDArray[Any]) -> None:
-    """Warn if the data are sorted by class, and the default partition cuts them in this order."""
-    labels = labels_of(y)
-    is_default = "kind" not in task.partition.model_fields_set
-    if not is_default or task.clients < 2 or labels is None:
-        return
-    classes = len(np.unique(labels))
-    changes = np.count_nonzero(labels[1:] != labels[:-1])
-    if changes == classes - 1 > 0 and len(labels) >= _MANY * classes:
-        log.warning(
-            "the examples of dataset() are sorted by class, so with partition.kind = 'contiguous' "
-            "each client has only some of the classes. To mix the examples, set partition.kind = "
-            "'iid'"
-        )
-
-
 def _compare_classes(y: NDArray[Any], of_test: NDArray[Any]) -> None:
     """Warn if a class occurs only in the test examples."""
     labels = labels_of(y)
@@ -233,30 +191,9 @@ def _compare_classes(y: NDArray[Any], of_test: NDArray[Any]) -> None:
         )
 
 
-def _compare_sizes(what: str, of_training: NDArray[Any], of_test: NDArray[Any]) -> None:
-    """Warn if only the training examples or only the test examples were scaled."""
-    sizes = {"dataset()": _size_of(of_training), "test()": _size_of(of_test)}
-    small, large = sorted(sizes, key=sizes.__getitem__)
-    if sizes[small] and sizes[large] > _LARGER * sizes[small]:
-        log.warning(
-            f"the {what} of {large} are about {sizes[large] / sizes[small]:,.0f} times as large as "
-            f"the {what} of {small}. Scale both in the same way"
-        )
-
-
-def _size_of(x: NDArray[Any]) -> float:
-    """Returns the size of a typical example, which anomalies do not change. It looks at some
-    values, because whole examples could need much memory.
-    """
-    step = x[0].size // _VALUES | 1  # an odd step does not stay in one column of a picture
-    some = [np.abs(np.ravel(one)[::step], dtype=np.float64) for one in _sample_evenly(x)]
-    sizes = [float(np.nanmean(one)) for one in some if not np.isnan(one).all()]
-    return float(np.median(sizes)) if sizes else 0.0
-
-
 def _inspect_layers(task: Task, model: keras.Model, x: NDArray[Any]) -> None:
-    """Warn if the inputs are scaled twice, or if the loss needs probabilities, but the outputs are
-    other numbers.
+    """Warn if ``preprocess`` depends on the batch, or if the loss needs probabilities, but the
+    outputs are other numbers.
     """
     import keras
 
@@ -264,7 +201,6 @@ def _inspect_layers(task: Task, model: keras.Model, x: NDArray[Any]) -> None:
     if not hasattr(given, "shape"):  # preprocess() has made several inputs
         return
     taken = keras.ops.convert_to_numpy(given)
-    layers = layers_of(model)
     alone = keras.ops.convert_to_numpy(task.preprocess(keras.ops.convert_to_tensor(x[:1])))
     if not np.allclose(alone, taken[:1], rtol=0.01, atol=1e-3, equal_nan=True):
         log.warning(
@@ -272,17 +208,6 @@ def _inspect_layers(task: Task, model: keras.Model, x: NDArray[Any]) -> None:
             "the results depend on the batches. Use fixed numbers, and put random changes into "
             "layers"
         )
-    scaling = [one for one in layers if isinstance(one, keras.layers.Rescaling)]
-    # A layer with a large scale may first undo the scaling of the inputs.
-    is_undone = any(np.max(one.scale) > _LARGER for one in scaling)
-    if 0 < np.nanmax(np.abs(taken)) <= 1 and not is_undone:
-        for layer in scaling:
-            if np.max(layer.scale) * _LARGER < 1:
-                log.warning(
-                    f"the layer {layer.name} multiplies the inputs by {np.max(layer.scale):.3g}, "
-                    "but they are already between -1 and 1. Remove the layer, or do not scale the "
-                    "inputs"
-                )
     loss = loss_of(task, model)
     takes_other = getattr(loss, "from_logits", False) or not keras_function_name(loss).endswith(
         "crossentropy"

@@ -13,6 +13,8 @@ from fluffle.schemas.metadata.provenance import FIRST_RELEASE
 from fluffle.worker.data.stored_readings import release_in_use
 from fluffle.worker.files.folder_listing import visible_entries
 
+#: Releases up to 0.9.0 read a header that was not UTF-8 in this encoding.
+CODE_PAGE = "cp1252"
 _FIRST_PICTURES = ("*.png", "*.jpg", "*.jpeg", "*.bmp", "*.gif", "*.webp")
 _FIRST_TABLES = {"read_csv": (".csv", ".tsv"), "read_parquet": (".parquet",)}
 

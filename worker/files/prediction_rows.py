@@ -169,7 +169,7 @@ def _of_text_or_workbook(
         read = partial(sheet_in, wanted=wanted.named, is_alone=any(given))
         try:
             sheet = read_or_refuse(file, partial(read, form=form))
-            if sheet.is_code_page and usual.encoding and not form.encoding:
+            if sheet.has_undecoded and usual.encoding and not form.encoding:
                 sheet = read_or_refuse(
                     file, partial(read, form=form._replace(encoding=usual.encoding))
                 )

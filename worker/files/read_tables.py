@@ -103,8 +103,8 @@ def read_csv(
         like: The training data, their ``encoding``, or a file such as ``model.encoding.json``. This
             table then gets the same features, categories and means. Unless you pass ``classes``, it
             also gets the same classes.
-        delimiter, decimal, encoding: The file's format, such as ";", "," and "cp1252". By default,
-            Fluffle recognises it.
+        delimiter, decimal: Such as ";" and ",". By default, Fluffle recognises them.
+        encoding: Such as "cp1252". Default: UTF-8, or UTF-16 if the file has its byte-order mark.
         sheet: The workbook's sheet. Default: the sheet that has the columns.
         names: The names of all columns, in order, if the table has no header.
         target_kind: "classes" or "numbers". By default, the target has numbers if each cell is a

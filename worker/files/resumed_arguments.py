@@ -26,6 +26,7 @@ from fluffle.worker.data.fingerprints import facts_of
 from fluffle.worker.data.reader_log import JOURNAL
 from fluffle.worker.data.reading_context import needs_synthetic_rows
 from fluffle.worker.files import earlier
+from fluffle.worker.files.table_formats.sheet import NoUtf8
 
 _log = logging.getLogger(__name__)
 
@@ -47,9 +48,16 @@ def record_readings(read: Callable[P, ClientData]) -> Callable[P, ClientData]:
             return read(*args, **kwargs)
         choice = ", ".join(str(given[key]) for key in _NAMING if given.get(key) is not None)
         arguments = earlier.with_defaults(read.__name__, path, given)
-        read_with = partial(read, *args, **arguments)
-        data = read_with()
-        if (before := stored_readings.stored_facts(path, choice)) is not None:
+        read_with: Callable[..., ClientData] = partial(read, *args, **arguments)
+        before = stored_readings.stored_facts(path, choice)
+        try:
+            data = read_with()
+        except NoUtf8:
+            if before is None:
+                raise
+            read_with = partial(read_with, encoding=earlier.CODE_PAGE)
+            data = read_with()
+        if before is not None:
             if given.get("features") is None and given.get("like") is None:
                 data = _with_columns(data, before.features, path, read_with)
             if given.get("classes") is None:

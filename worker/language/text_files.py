@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import codecs
-import csv
 import io
 import json
 import re
@@ -12,11 +10,13 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+import webencodings
+
 from fluffle.base.errors import describe, requires_extra
 from fluffle.schemas import UserError
 from fluffle.worker.data.reading_context import reads_by_patient
-from fluffle.worker.files.table_formats.csv_records import allow_cells_of
-from fluffle.worker.files.table_formats.sheet import DELIMITERS, without_sep_line
+from fluffle.worker.files.table_formats.csv_records import find_header, records_in
+from fluffle.worker.files.table_formats.sheet import DELIMITERS, UNDECODED, Header, without_sep_line
 from fluffle.worker.files.unreadable import Unreadable
 
 SUFFIXES = (".jsonl", ".ndjson", ".json", ".csv", ".tsv", ".parquet")
@@ -96,7 +96,7 @@ def _rows(
                 f'{source}, {place}: a row must name its columns, as in {{"text": "…"}}, but '
                 f"this one is a {type(cells).__name__}.{advice}"
             )
-        elif reads_by_patient() and _has_surrogates(cells):
+        elif reads_by_patient() and _is_damaged(cells):
             rows.unreadable.add(f"{source}, {place} {_NO_UTF8}")
         else:
             rows.places.append(place)
@@ -107,13 +107,13 @@ def _rows(
     return rows
 
 
-def _has_surrogates(cell: Any) -> bool:
-    """They stand for bytes that were not decoded, or for an emoji that was cut in two."""
+def _is_damaged(cell: Any) -> bool:
+    """Returns whether a text has bytes that were not decoded, or half of an emoji."""
     if isinstance(cell, Mapping):
         cell = [*cell.values()]
     if isinstance(cell, list):
-        return any(map(_has_surrogates, cell))
-    return isinstance(cell, str) and bool(re.search(r"[\ud800-\udfff]", cell))
+        return any(map(_is_damaged, cell))
+    return isinstance(cell, str) and bool(re.search(rf"[\ud800-\udfff{UNDECODED}]", cell))
 
 
 def _numbered(rows: list[Any]) -> Iterator[Placed]:
@@ -153,12 +153,11 @@ def _read_file(file: Path, unreadable: Unreadable) -> Iterator[Placed]:
 
 
 def _decoded(file: Path, content: bytes) -> str:
-    is_utf16 = content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
-    encoding, errors = ("utf-16", "surrogatepass") if is_utf16 else ("utf-8-sig", "surrogateescape")
+    errors = "replace" if reads_by_patient() else "strict"
     try:
-        return content.decode(encoding, errors if reads_by_patient() else "strict")
+        return str(webencodings.decode(content, webencodings.UTF8, errors)[0])
     except UnicodeDecodeError as error:
-        line = content.count(b"\n", 0, error.start) + 1
+        line = error.object.count(b"\n", 0, error.start) + 1
         raise UserError(f"{file.name}, line {line} {_NO_UTF8}") from None
 
 
@@ -196,39 +195,34 @@ def _parse_json(file: Path, text: str, first_line: int) -> Any:
 
 def _read_csv(file: Path, text: str, unreadable: Unreadable) -> Iterator[Placed]:
     """Unlike ``read_csv``, allows one column, and takes no line for a comment or a note."""
-    content, named = without_sep_line(text.encode(errors="surrogatepass"))
-    lines = [*io.StringIO(content.decode(errors="surrogatepass"), newline="")]
-    header = next(filter(str.strip, lines), "")
-    delimiter = named or max(DELIMITERS, key=header.count)
-    allow_cells_of(len(content))
+    content, named = without_sep_line(text.encode())
+    delimiter, _ = find_header(content, named or DELIMITERS, _first_record)
     names: list[str] = []
-    at = 0
-    while at < len(lines):
-        place = f"line {at + 1}"
-        rest = map(lines.__getitem__, range(at, len(lines)))
-        reader = csv.reader(rest, delimiter=delimiter, strict=True)
-        try:
-            record = next(reader)
-        except csv.Error as error:
-            why = f"{file.name}, {place}: {error}. Check for a quote that is not closed."
-            if not names:
-                raise UserError(why) from None
-            unreadable.add(why)
-            at += 1  # the quote must not swallow the next rows
-            continue
-        at += reader.line_num
-        if not any(cell.strip() for cell in record):
+
+    def leave_out(why: str) -> None:
+        if not names:
+            raise UserError(f"{file.name}, {why}")
+        unreadable.add(f"{file.name}, {why}")
+
+    for line, _, cells in records_in(content, delimiter, strict=True, leave_out=leave_out):
+        if not any(map(str.strip, cells)):
             continue
         if not names:
-            names = _names_in(file, record)
-        elif len(record) != len(names):
-            unreadable.add(
-                f"{file.name}, {place} has {len(record)} cells, but the header has "
-                f"{len(names)}. The first line must name the columns, and a text with "
-                f"{delimiter!r} needs quotes."
+            names = _names_in(file, cells)
+        elif len(cells) != len(names):
+            leave_out(
+                f"line {line} has {len(cells)} cells, but the header has {len(names)}. The first "
+                f"line must name the columns, and a text with {delimiter!r} needs quotes."
             )
         else:
-            yield place, {name: cell for name, cell in zip(names, record, strict=True) if name}
+            yield (
+                f"line {line}",
+                {name: one for name, one in zip(names, cells, strict=True) if name},
+            )
+
+
+def _first_record(records: Iterator[list[str]]) -> Header:
+    return Header(0, next((cells for cells in records if any(map(str.strip, cells))), []), True)
 
 
 def _names_in(file: Path, header: list[str]) -> list[str]:

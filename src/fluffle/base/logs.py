@@ -18,8 +18,6 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
 from typing import Literal, TextIO
 
-from fluffle.base.terminal import encodable_text
-
 Format = Literal["text", "json"]
 LEVELS = ("debug", "info", "warning", "error")
 #: The environment variable with the log format, also for worker processes.
@@ -87,7 +85,7 @@ class JsonFormatter(logging.Formatter):
         }
         if record.exc_info:
             line["error"] = self.formatException(record.exc_info)
-        return json.dumps(line, ensure_ascii=False)
+        return json.dumps(line)
 
 
 class LineHandler(logging.Handler):
@@ -269,8 +267,9 @@ def _to_stdout(line: str) -> None:
 
 
 def _write(file: TextIO, line: str) -> None:
+    encoding = getattr(file, "encoding", None) or "utf-8"  # a script's stdout is not ours to change
     # One call, because print() writes the line break separately, and threads could mix lines.
-    file.write(encodable_text(file, f"{line}\n"))
+    file.write(f"{line}\n".encode(encoding, "backslashreplace").decode(encoding))
     file.flush()
 
 

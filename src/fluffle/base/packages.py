@@ -5,12 +5,12 @@ Nothing here installs or imports a package.
 
 from __future__ import annotations
 
-import codecs
 import logging
 import re
 from importlib import metadata
 from pathlib import Path
 
+import webencodings
 from packaging.requirements import InvalidRequirement, Requirement
 from packaging.utils import canonicalize_name
 
@@ -54,9 +54,7 @@ def packages_of(project: Path, warns: bool = True) -> list[Requirement]:
 
 def requirement_lines(content: bytes) -> list[str]:
     """Returns the lines of a list of requirements, without comments and empty lines."""
-    # PowerShell saves the output of pip freeze as UTF-16.
-    is_wide = content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
-    text = content.decode("utf-16" if is_wide else "utf-8-sig", errors="replace")
+    text, _ = webencodings.decode(content, webencodings.UTF8)  # PowerShell saves UTF-16
     lines = [re.sub(r"(^|\s)#.*", "", line) for line in text.splitlines()]
     return list(filter(None, map(str.strip, "\n".join(lines).replace("\\\n", "").splitlines())))
 

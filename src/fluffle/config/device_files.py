@@ -6,8 +6,6 @@ Errors name the line but do not quote it, because the file may contain anything.
 
 from __future__ import annotations
 
-import csv
-import io
 import re
 import stat
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -15,6 +13,8 @@ from contextlib import suppress
 from itertools import islice, zip_longest
 from pathlib import Path
 from typing import Any, NamedTuple
+
+import webencodings
 
 from fluffle.base.errors import closest_name
 from fluffle.base.sizes import MIB
@@ -33,12 +33,12 @@ from fluffle.worker.files.table_formats.cell_parsing import (
     decimal_marks,
     parse_numbers,
 )
-from fluffle.worker.files.table_formats.sheet import TOTAL
+from fluffle.worker.files.table_formats.csv_records import find_header, records_in
+from fluffle.worker.files.table_formats.sheet import DELIMITERS, TOTAL, Header
 
 _MAX_BYTES = 32 * MIB
-_DELIMITERS = (",", ";", "\t")
 #: At most this many rows, such as a title, may stand above the header.
-_ABOVE = 20
+_ABOVE = 100
 #: Columns that only tell people which device a row describes, even if the names are numbers.
 _OF_NAMES = ("name", "device", "model", "id")
 _CLIENT = "client"
@@ -167,26 +167,23 @@ def _table(key: str, path: Path, is_header: Callable[[set[str]], bool], kind: st
 
     Spreadsheets' files may have semicolons or tabs, a title, and empty rows or columns.
     """
-    text = _content(key, path)
-    for delimiter in _DELIMITERS:
-        records = _records(key, path, text, delimiter)
-        for _, cells in islice(records, _ABOVE):
+
+    def among(records: Iterator[list[str]]) -> Header:
+        for place, cells in enumerate(islice(records, _ABOVE)):
             header = [cell.strip().lower() for cell in cells]
             names = [name for name in header if name]
             if is_header({*names}) and len(names) == len({*names}):
-                return _Table(header, dict(records))
-    raise UserError(f"{key}: {path} is {kind}")
+                return Header(place, header, fits=True)
+        return Header(0, [], fits=False)
 
-
-def _records(key: str, path: Path, text: str, delimiter: str) -> Iterator[tuple[int, list[str]]]:
-    """Yields the line and the cells of each record that is not empty."""
-    reader = csv.reader(io.StringIO(text, newline=""), delimiter=delimiter, skipinitialspace=True)
-    try:
-        for cells in reader:
-            if any(map(str.strip, cells)):
-                yield reader.line_num, cells
-    except csv.Error:
-        raise UserError(f"{key}: line {reader.line_num} of {path} is not CSV") from None
+    text = _content(key, path).encode()
+    delimiter, found = find_header(text, DELIMITERS, among)
+    if not found.fits:
+        raise UserError(f"{key}: {path} is {kind}")
+    rows = islice(records_in(text, delimiter, spaced=True), found.place + 1, None)
+    return _Table(
+        found.names, {row.line: row.cells for row in rows if any(map(str.strip, row.cells))}
+    )
 
 
 def _numbers(
@@ -236,6 +233,6 @@ def _content(key: str, path: Path) -> str:
     if len(content) > _MAX_BYTES:
         raise UserError(f"{key}: {path} is larger than {_MAX_BYTES // MIB} MiB")
     try:
-        return content.decode("utf-8-sig")
+        return str(webencodings.decode(content, webencodings.UTF8, "strict")[0])
     except UnicodeDecodeError:
         raise UserError(f"{key}: {path} is not a CSV file in UTF-8") from None

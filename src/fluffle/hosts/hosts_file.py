@@ -10,7 +10,6 @@ A line may have the options ``-p``, ``-l``, ``-i``, ``-J`` and ``-F``. Other set
 
 from __future__ import annotations
 
-import codecs
 import logging
 import os
 import re
@@ -18,6 +17,8 @@ import shlex
 from dataclasses import dataclass, field, replace
 from itertools import takewhile
 from pathlib import Path
+
+import webencodings
 
 from fluffle.base.errors import UserError, printable
 
@@ -109,9 +110,7 @@ def read_hosts(file: Path) -> tuple[Destination, ...]:
 
 
 def _destinations_in(content: bytes, file: Path) -> tuple[Destination, ...]:
-    # PowerShell saves its output as UTF-16.
-    is_wide = content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
-    text = content.decode("utf-16" if is_wide else "utf-8-sig", errors="replace")
+    text, _ = webencodings.decode(content, webencodings.UTF8)  # PowerShell saves UTF-16
     found: dict[Destination, int] = {}
     exported: dict[str, str] = {}
     for number, line in enumerate(text.splitlines(), 1):

@@ -23,7 +23,6 @@ from fluffle.base import logs
 from fluffle.base.command_lines import shell_command
 from fluffle.base.debugger import before_breakpoints
 from fluffle.base.sizes import MB, human_bytes
-from fluffle.base.terminal import ALIKE
 from fluffle.monitor.decline_warning import decline_in, decline_warning
 from fluffle.monitor.machine_table import machine_warnings, print_machines
 from fluffle.monitor.notebook_display import NotebookBlock, in_notebook
@@ -49,7 +48,7 @@ _LACKING = "the global model, in which the weights of weights.keep are untrained
 def _stderr() -> TextIO:
     """Returns another stream to the same place as stderr. This stream can write every character."""
     encoding = getattr(sys.stderr, "encoding", None)
-    return os.fdopen(os.dup(2), "w", encoding=encoding, errors=ALIKE)
+    return os.fdopen(os.dup(2), "w", encoding=encoding, errors="backslashreplace")
 
 
 def print_in_two_columns(console: Console, rows: Iterable[tuple[str, str | None]]) -> None:

@@ -96,22 +96,11 @@ def accuracy(y: Any, predicted: Any) -> Any:
         # The same inputs with other targets are other examples
         ((X, Y, X[::-1]), None, ""),
         ((X, Y, np.concatenate([X[:30], NEW[:30]])), None, "50% of the examples of test()"),
-        ((X, np.sort(Y), NEW), None, "are sorted by class, so with partition.kind = 'contiguous'"),
-        # A few anomalies do not make the test examples look unscaled
-        ((X, Y, np.concatenate([NEW[:5] * 1000, NEW[5:]])), None, ""),
         # In such data, examples are equal by nature
         ((X > 0, Y, NEW > 0), None, ""),
-        ((X, Y, NEW * 255), None, "the inputs of test() are about 2"),
-        ((X * 255, Y, NEW), None, "the inputs of dataset() are about 2"),
         ((X, Y * 40, NEW, last(1, "sigmoid")), "mse", "targets of dataset() are 0 to 40, but the"),
         ((X, Y, NEW, last(1, "sigmoid")), "mse", ""),
         ((LAST, Y, LAST / 2, *of_pictures()), None, ""),
-        (
-            (LAST, Y, LAST / 2, layers.Rescaling(1 / 255, name="scale"), *of_pictures()),
-            None,
-            "the layer scale multiplies the inputs by 0.00392, but they are already between",
-        ),
-        ((LAST * 255, Y, LAST * 99, layers.Rescaling(1 / 255), *of_pictures()), None, ""),
         (
             (X, Y, NEW, last(2, None), layers.Reshape((2,))),
             None,
@@ -271,13 +260,12 @@ def test_inputs_may_be_divided_before_the_model(said: list[str]) -> None:
 
 
 def test_a_site_without_test_examples_is_told_of_its_own(said: list[str]) -> None:
-    # Given a site, whose examples are all of one class, as is usual, but scaled twice
-    given = (layers.Rescaling(1 / 255, name="scale"), *of_pictures())
-    task = task_of(LAST, Y * 0, None, *given)
+    # Given a site, whose examples are all of one class, as is usual, but whose outputs are logits
+    task = task_of(X, Y * 0, None, last(2, None), layers.Reshape((2,)))
     task.clients = 0
     try_out(task, ("dataset",))
     assert len(said) == 1
-    assert "the layer scale multiplies the inputs" in said[0]
+    assert "but the loss takes probabilities" in said[0]
 
 
 def test_test_examples_may_be_scaled_with_the_limits_of_the_training_examples(

@@ -108,20 +108,17 @@ def test_rows_are_dropped_as_by_pandas_in_every_form(tmp_path: Path) -> None:
             *(fl.read_csv(f, **how) for f in tmp_path.iterdir()),
         ):
             assert data.y.tolist() == table.row[kept].tolist(), (name, cell)
-            assert "does not apply" not in data.understood
 
 
-def test_an_argument_that_nearly_fits_is_named(tmp_path: Path) -> None:
+def test_a_decimal_comma_that_no_cell_confirms_is_named(tmp_path: Path) -> None:
     file = tmp_path / "t.csv"
-    visits(0).to_csv(file)
-    for argument, cell in product(("drop_rows_with", "missing"), ("icu", "unkown", "kg", "NA")):
-        said = str(fl.read_csv(file, **HOW, **{argument: [cell]}).doubts)
-        assert bool(re.search(f"{argument}= (has|lists)", said)) == (cell != "NA")
-    assert "garbles" in fl.read_csv(file, **HOW, encoding="latin-1").understood
-    visits(0).assign(kg=3.125).to_csv(file, encoding="latin-1")
-    said = fl.read_csv(file, **HOW, encoding="latin-1", decimal=",").understood
-    assert "3.125 is read as 3125" in said
-    assert "garbles" not in said
+    visits(0).assign(kg=3.125).to_csv(file)
+    assert "3.125 is read as 3125" in fl.read_csv(file, **HOW, decimal=",").understood
+
+
+def test_a_set_of_features_is_sorted(tmp_path: Path) -> None:
+    file = tmp_path / "t.csv"
+    visits(0).assign(kg=3).to_csv(file)
     names = {"who", "left", "kg"}
     assert fl.read_csv(file, target="row", features=names).columns == ("kg", "left", "who")
 

@@ -201,7 +201,6 @@ MANY = "id,y\n" + "".join(f"p{n},0\n" for n in range(1001))
         ("x,s,e\nx,t,p\n", {}, "no header, name its 3 columns"),
         ("1,2,A\n3,4,B\n", {"names": ["a", "y"]}, "has 2 names, but the rows of"),
         ("x,2,A\n3,4,B\n", {"names": ["a", "b", "y"]}, "line 1, column 'a': 'x' is not a number"),
-        pytest.param("% a, b\n" * 200 + "\n@RELATION r\n", {}, "is ARFF", id="ARFF"),
     ],
 )
 def test_a_refusal_names_its_cause(
@@ -299,9 +298,3 @@ def test_a_row_of_empty_cells_keeps_its_place_but_gets_no_inputs(tmp_path: Path)
     plain = read(tmp_path, "a,b,y\n1,2,0\n3,4,1\n")
     with pytest.raises(UserError, match="line 7, column 'b': the cell is empty"):
         fl.read_inputs(file, like=plain)
-
-
-def test_the_refusal_of_arff_has_the_names_of_the_columns(tmp_path: Path) -> None:
-    text = "@relation r\n@attribute 'a b' numeric\n@ATTRIBUTE y{p,q}\n@data\n1,p\n"
-    with pytest.raises(UserError, match=re.escape("names=['a b', 'y'].")):
-        read(tmp_path, text)

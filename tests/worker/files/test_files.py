@@ -176,13 +176,13 @@ def test_a_table_is_the_same_as_people_save_it(
 def test_words_in_another_encoding_are_refused_and_read_where_it_is_named(tmp_path: Path) -> None:
     path = tmp_path / "visits.csv"
     path.write_text("stay,pain\n3,für\n4,nein\n", encoding="cp1252")
-    with pytest.raises(UserError, match=r"line 2, column 'pain': 'für' is not text in utf-8"):
+    with pytest.raises(UserError, match=r"line 2, column 'pain': 'f.r' is not text in UTF-8"):
         read_csv(path, target="pain")
     assert read_csv(path, target="pain", encoding="cp1252").classes == ("für", "nein")
     with pytest.raises(UserError, match="does not know the encoding 'latin-9000'"):
         read_csv(path, target="pain", encoding="latin-9000")
     path.write_text("stay,pain\n3,für\n4,nein\n", encoding="utf-16")
-    with pytest.raises(UserError, match="begins with the byte-order mark of utf-16"):
+    with pytest.raises(UserError, match=r"can't decode byte 0xff .* Omit encoding="):
         read_csv(path, target="pain", encoding="utf-8")
     assert read_csv(path, target="pain").classes == ("für", "nein")
 
@@ -284,7 +284,7 @@ def test_a_number_that_is_whole_until_late_in_a_long_file(tmp_path: Path) -> Non
         (
             "pain\n1\n",
             {"target": "pain"},
-            "visits.csv has only one column, 'pain'. Fluffle recognises columns",
+            "visits.csv has only one column, 'pain'. Fluffle reads CSV files",
         ),
         ("a,a,b\n1,2,3\n", {"target": "b"}, "has several columns with the name 'a'"),
     ],

@@ -149,6 +149,7 @@ def write_text(path, rows, odd, place, rng, names=NAMES):
         own = encoding if "16" in encoding else rng.choice(["utf-8", "cp1252"])
         lines.insert(place, text.encode(own, "replace"))
     head = line(names) if names else ""
+    head = "\ufeff" + head if head and "16" in encoding else head
     path.write_bytes(head.encode(encoding) + b"".join(lines))
 
 

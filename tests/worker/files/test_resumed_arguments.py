@@ -91,3 +91,13 @@ def test_a_table_with_many_columns_keeps_their_order(tmp_path: Path) -> None:
     with reading_as(DataDescription(files={"t.csv (y)": before}), "task.py:Mine", tmp_path):
         data = fl.read_csv(tmp_path / "t.csv", target="y")
     assert (data.columns, data.x[0, 0]) == (names, 2)
+
+
+def test_a_run_that_has_read_a_header_in_a_code_page_continues(tmp_path: Path) -> None:
+    file = tmp_path / "t.csv"
+    file.write_text("Größe;y\n170;0\n180;1\n", encoding="cp1252")
+    with pytest.raises(fl.UserError, match="encoding="):
+        fl.read_csv(file, target="y")
+    before = ExampleFacts(count=2, inputs="", fingerprint="", columns=("Größe",))
+    with reading_as(DataDescription(files={"t.csv (y)": before}), "task.py:Mine", tmp_path):
+        assert fl.read_csv(file, target="y").columns == ("Größe",)

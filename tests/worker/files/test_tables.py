@@ -77,7 +77,7 @@ def with_commas(text: str) -> str:
         (lambda text: text.replace("\n", "\r"), ""),
         (lambda text: "\ufeff" + text.replace("\n", "\r\n"), ""),
         (lambda text: text.encode("utf-16"), ""),
-        (lambda text: text.encode("utf-16-le"), ""),
+        (lambda text: ("\ufeff" + text).encode("utf-16-be"), ""),
         (lambda text: gzip.compress(text.encode()), ""),
         (lambda text: bz2.compress(text.encode()), ""),
         (lambda text: lzma.compress(text.encode()), ""),
@@ -492,15 +492,24 @@ def test_columns_that_are_named_for_what_they_are_not(
     assert says in doubt
 
 
-def test_a_code_page_of_windows_matters_to_words_alone(tmp_path: Path) -> None:
-    text = "Größe;Straße;pain\n5,5;Süd 1;no\n6,5;Süd 2;yes\n"
-    path = save(tmp_path / "a.csv", text.encode("cp1252"))
-    data = read_csv(path, target="pain", features=["Größe"])
+@pytest.mark.parametrize("encoding", ["cp1252", "cp850", "mac_roman"])
+def test_a_code_page_matters_only_to_the_names_and_cells_that_are_read(
+    tmp_path: Path, encoding: str
+) -> None:
+    text = "Übersicht\nage;Größe;ward;fee;pain\n5,5;1;Süd 1;2 £;no\n6,5;2;Süd 2;3 £;yes\n"
+    path = save(tmp_path / "a.csv", text.encode(encoding))
+    data = read_csv(path, target="pain", features=["age"])
     assert (data.x.tolist(), data.y.tolist()) == ([[5.5], [6.5]], [0, 1])
-    with pytest.raises(UserError, match="line 2, column 'Straße': 'Süd 1' is not text in utf-8"):
-        read_csv(path, target="pain", features=["Größe"], client="Straße")
-    given = {"client": "Straße", "encoding": "cp1252"}
-    assert read_csv(path, target="pain", **given).clients == ("Süd 1", "Süd 2")
+    for given in (
+        {"client": "ward"},
+        {"features": ["age", "Größe"], "client": "ward"},
+        {"features": ["age"], "group": "ward"},
+        {"features": ["ward"], "categories": ["ward"]},
+        {"features": ["fee"]},
+    ):
+        with pytest.raises(UserError, match=r"is not text in UTF-8\. .* encoding="):
+            read_csv(path, target="pain", **given)
+        assert read_csv(path, target="pain", encoding=encoding, **given).y.tolist() == [0, 1]
 
 
 def test_numbers_may_be_declared_as_classes(tmp_path: Path) -> None:
@@ -512,17 +521,14 @@ def test_numbers_may_be_declared_as_classes(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("content", "says"),
     [
-        (b"PAR1....", "It is Parquet: use read_parquet"),
-        (b"%PDF-1.7", "It is a PDF"),
-        (b"$FL2@(#) SPSS DATA FILE", "It is an SPSS file: export the table as CSV"),
-        (b"INSERT INTO visits VALUES (1, 2);\n", "has SQL commands"),
-        (b"<html><table>", "is a web page or XML"),
-        (b'[{"age": 1}]', "is JSON"),
+        (b"PAR1\x15\x00\x15\xe0", "is no CSV file or workbook"),
+        ("n,pain\n1,a\n".encode("utf-16-le"), "or name its encoding"),
+        (b"<html><table>", "has only one column, '<html><table>'. Fluffle reads CSV files"),
         (b"\x1f\x8b\x08broken", "cannot be unpacked"),
         (b"PK\x03\x04broken", "cannot be unpacked"),
         (b"\xd0\xcf\x11\xe0broken", "cannot be read as a workbook"),
-        ("n,pain\n1,für\n".encode("cp1252"), "line 2, column 'pain': 'für' is not text in utf-8"),
-        ("n,Größe\n1,2\n".encode("mac_roman"), "is not text in utf-8: save the file as UTF-8"),
+        ("n,pain\n1,für\n".encode("cp1252"), "line 2, column 'pain': 'f\ufffdr' is not text in"),
+        ("n,Größe\n1,2\n".encode("mac_roman"), "is not text in UTF-8. Save the file as UTF-8"),
         (b'n,pain\n1,"a\nb"\n\n2,b,c\n', "line 5 has 3 cells, but the header has 2 columns"),
         (b"pain,height\nyes,12,5\nno,9,25\n", "line 2 has 3 cells, but the header has 2"),
         (b'n,pain\n1,"a\nb"\n\nx,b\n', "line 5, column 'n': 'x' is not a number"),

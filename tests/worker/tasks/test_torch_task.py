@@ -269,11 +269,9 @@ def test_items_without_one_label_can_be_dealt_only_at_random() -> None:
         trainer_of(task, partition="dirichlet")
 
 
-def test_doubtful_data_get_warnings(said: list[str]) -> None:
-    order = Y.argsort()
-    trainer_of(fl.torch_task(cnn, (X[order], Y[order]), (X * 255, Y)))
-    assert any("sorted by class" in line for line in said)
-    assert any("times as large" in line for line in said)
+def test_a_class_that_only_the_test_examples_have_gets_a_warning(said: list[str]) -> None:
+    trainer_of(fl.torch_task(cnn, (X[Y < 3], Y[Y < 3]), (X + 1, Y)))
+    assert any("test() has examples with the label 3" in line for line in said)
 
 
 def normalised() -> Any:

@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
-import codecs
 import csv
 import io
 import itertools
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from typing import Any
 
 import pyarrow as pa
+import webencodings
 from pyarrow import compute
 from pyarrow import csv as arrow
 
@@ -19,12 +20,14 @@ from fluffle.worker.data.reading_context import reads_by_patient
 from fluffle.worker.files.reading_summary import format_count
 from fluffle.worker.files.table_formats import cell_parsing
 from fluffle.worker.files.table_formats.csv_lines import Layout, layout_of, read_lines
-from fluffle.worker.files.table_formats.csv_records import Record, records_in
+from fluffle.worker.files.table_formats.csv_records import Record, find_header, records_in
 from fluffle.worker.files.table_formats.sheet import (
     DELIMITERS,
-    ENCODE,
+    NO_UTF8,
+    UNDECODED,
     Header,
     NoRows,
+    NoUtf8,
     Sheet,
     header,
     name_count_error,
@@ -34,13 +37,6 @@ from fluffle.worker.type_aliases import ArrowColumn
 
 #: The number of bytes that pyarrow reads at once. Every record must be shorter than this number.
 _BLOCK = 1 << 26
-_MARKS = (
-    (codecs.BOM_UTF8, "utf-8"),
-    (codecs.BOM_UTF32_LE, "utf-32"),
-    (codecs.BOM_UTF32_BE, "utf-32"),
-    (codecs.BOM_UTF16_LE, "utf-16"),
-    (codecs.BOM_UTF16_BE, "utf-16"),
-)
 
 
 def read_text(
@@ -58,69 +54,51 @@ def read_text(
     """
     if delimiter is not None and (len(delimiter) != 1 or delimiter in '"\r\n' or delimiter > "~"):
         raise UserError(f"delimiter={delimiter!r} must be one character, such as ',' or ';'")
-    encoding_error = None
-    try:
-        text = _utf8(source, data, encoding)
-    except UserError as error:
-        if encoding is not None or b"\0" in data:
-            raise
-        # All Windows code pages have the same digits and delimiters.
-        encoding_error = error
-        text = data.decode("cp1252", "replace").rstrip("\x1a").encode()
+    text = _decoded(source, data, encoding).removeprefix("\ufeff").rstrip("\x1a").encode()
     if not text or text.isspace():
         raise NoRows(f"{source} is empty")
     if text.endswith((b"\n\n", b"\r\n\r\n", b"\r\r")):  # a note may stand before the empty lines
         text = text.rstrip(b"\r\n")
     text, said = without_sep_line(text)
-    if reads_by_patient():
-        marks = [*(delimiter or said or DELIMITERS)]
-        # Without a header that fits, the code below only explains what is missing.
-        if layout := Layout(given, marks) if given else layout_of(text, wanted, marks):
-            return read_lines(source, text, layout)
-    mark, found = _delimiter_and_header(source, text, wanted, delimiter or said, given)
+    marks = [*(delimiter or said or DELIMITERS)]
+    if reads_by_patient() and given:
+        return read_lines(source, text, Layout(given, marks))
+    if source.lower().endswith(".tsv"):  # a folder may also have .csv files
+        marks.append("\t")
+    among = partial(header, wanted=wanted) if given is None else partial(_first_row, given=given)
+    mark, found = find_header(text, marks, among)
+    if reads_by_patient() and found.fits:
+        return read_lines(source, text, layout_of(text, mark, found))
+    has_undecoded = encoding is None and UNDECODED.encode() in text
     if not found.fits:
+        if b"\0" in text or (has_undecoded and len(found.names) < 2):
+            raise NoUtf8(f"{source} is no CSV file or workbook, or it {NO_UTF8}")
         if given is not None:
             raise name_count_error(source, given, len(found.names))
-        if encoding_error:
-            raise encoding_error
+        if has_undecoded and UNDECODED in "".join(found.names):
+            raise NoUtf8(f"the header of {source} {NO_UTF8}")
         _check_header(source, text, wanted, found.names, delimiter)
     # Parsers do not recognise a quote after a blank, as in 1, "a, b".
     if mark.encode() + b' "' in text[: 1 << 20]:
         text = _without_spaces(text, mark)
     table = _table(source, text, found.place, mark, given)
-    table.is_code_page = encoding_error is not None
+    table.has_undecoded = has_undecoded
     table.may_lack_header = given is None
-    if encoding and _is_misread_utf8(data, encoding):
-        table.doubts.append(
-            f"{source} seems to be UTF-8, whose letters encoding={encoding!r} garbles. Omit it, or "
-            "save all files in one encoding"
-        )
     return table
 
 
-def _is_misread_utf8(data: bytes, encoding: str) -> bool:
-    """A code page reads almost any bytes, but its own letters are hardly ever valid UTF-8."""
-    if data.isascii() or codecs.lookup(encoding).name.startswith("utf"):
-        return False
-    return "\ufffd" not in data.decode("utf-8", "replace")
-
-
-def _delimiter_and_header(
-    source: str, text: bytes, wanted: Sequence[str], named: str | None, given: list[str] | None
-) -> tuple[str, Header]:
-    """Unless the user or the file has named a delimiter, it is the one that gives the columns."""
-    candidates = [named] if named else [*DELIMITERS]
-    if source.lower().endswith(".tsv"):  # a folder may also have .csv files
-        candidates.append("\t")
-    headers: dict[str, Header] = {}
-    for mark in candidates:
-        records = _cells(text, mark)
-        headers[mark] = header(records, wanted) if given is None else _first_row(records, given)
-        if headers[mark].fits:
-            break
-    # If no header fits, the header with the most columns is meant.
-    mark = max(headers, key=lambda mark: (headers[mark].fits, len(headers[mark].names)))
-    return mark, headers[mark]
+def _decoded(source: str, data: bytes, encoding: str | None) -> str:
+    """Without an encoding, the text is UTF-8, or what its byte-order mark says."""
+    if encoding is None:
+        return str(webencodings.decode(data, webencodings.UTF8, "replace")[0])
+    try:
+        return data.decode(encoding, "replace" if reads_by_patient() else "strict")
+    except LookupError:
+        raise UserError(
+            f"Python does not know the encoding {encoding!r}. Write for example utf-8 or cp1252."
+        ) from None
+    except UnicodeError as error:
+        raise UserError(f"{source}: {error}. Omit encoding=, or name another one.") from None
 
 
 def _first_row(records: Iterator[list[str]], given: Sequence[str]) -> Header:
@@ -136,81 +114,22 @@ def _check_header(
 ) -> None:
     """Raises: UserError if these names are no header, or are separated by another character."""
     if delimiter is not None:
-        for other in DELIMITERS:
-            if other != delimiter and header(_cells(text, other), wanted).fits:
-                raise UserError(
-                    f"the columns of {source} are separated by {other!r}, not by {delimiter!r}. "
-                    f"Write delimiter={other!r}, or omit delimiter=."
-                )
+        other, found = find_header(text, DELIMITERS, partial(header, wanted=wanted))
+        if found.fits:
+            raise UserError(
+                f"the columns of {source} are separated by {other!r}, not by {delimiter!r}. "
+                f"Write delimiter={other!r}, or omit delimiter=."
+            )
     if len(names) == 1 and any(mark in names[0] for mark in DELIMITERS):
         raise UserError(f"in {source}, each whole line is in quotes. Remove these quotes.")
     if len(names) == 1:
         raise UserError(
-            f"{source} has only one column, {names[0][:80]!r}. Fluffle recognises columns "
-            "that are separated by commas, semicolons, tabs or |. For another character, set "
+            f"{source} has only one column, {names[0][:80]!r}. Fluffle reads CSV files whose "
+            "columns are separated by commas, semicolons, tabs or |. For another character, set "
             "delimiter="
         )
     if all(cell_parsing.parse_number(name) for name in names):
         raise UserError(f"{source} has no header. Name its {len(names)} columns in names=[…].")
-
-
-def _utf8(source: str, data: bytes, encoding: str | None) -> bytes:
-    """Returns the text in UTF-8, without a byte-order mark."""
-    mark = next((name for mark, name in _MARKS if data.startswith(mark)), None)
-    by_patient = reads_by_patient()
-    if encoding is None:
-        encoding = mark or _detect_utf16(data[:4] if by_patient else data)
-    if encoding is None and by_patient:
-        return b"".join(map(_line_in_utf8, data.rstrip(b"\x1a").splitlines(keepends=True)))
-    encoding = encoding or "utf-8"
-    try:
-        is_utf8 = codecs.lookup(encoding).name in ("utf-8", "utf-8-sig")
-        text = data.decode(encoding, "replace" if by_patient else "strict")
-    except LookupError:
-        raise UserError(
-            f"Python does not know the encoding {encoding!r}. Write for example utf-8 or cp1252."
-        ) from None
-    except UnicodeError as error:
-        start = getattr(error, "start", 0)
-        line = data.count(b"\n", 0, start) + 1
-        meant = f"it begins with the byte-order mark of {mark}. Omit encoding=." if mark else ""
-        raise UserError(
-            f"{source}, line {line}: {_word_around(data, start)} is not text in {encoding}: "
-            + (meant or ENCODE)
-        ) from None
-    if is_utf8 and not by_patient:
-        return data.removeprefix(codecs.BOM_UTF8).rstrip(b"\x1a")
-    return text.removeprefix("\ufeff").rstrip("\x1a").encode()
-
-
-def _line_in_utf8(line: bytes) -> bytes:
-    try:
-        line.decode()
-    except UnicodeError:
-        return line.decode("cp1252", "replace").encode()
-    return line
-
-
-def _detect_utf16(data: bytes) -> str | None:
-    """Returns the encoding of UTF-16 text without a byte-order mark: every second byte is zero."""
-    head = data[:200]
-    if len(head) > 3 and not any(head[1::2]):
-        return "utf-16-le"
-    return "utf-16-be" if len(head) > 3 and not any(head[::2]) else None
-
-
-def _word_around(data: bytes, start: int) -> str:
-    """Returns the word around this byte, decoded as Windows does in Western Europe (cp1252)."""
-    before = data[max(0, start - 20) : start].decode("cp1252", "replace")
-    after = data[start : start + 20].decode("cp1252", "replace")
-    ends = ',;\t|\r\n" '
-    left = max(before.rfind(end) for end in ends) + 1
-    right = min([after.find(end) for end in ends if end in after] or [len(after)])
-    return repr(before[left:] + after[:right])
-
-
-def _cells(text: bytes, delimiter: str) -> Iterator[list[str]]:
-    return (record.cells for record in records_in(text, delimiter))
 
 
 def _without_spaces(text: bytes, delimiter: str) -> bytes:

@@ -17,7 +17,7 @@ import pyarrow as pa
 
 from fluffle.worker.files.reading_summary import format_count
 from fluffle.worker.files.table_formats.csv_records import allow_cells_of, records_in
-from fluffle.worker.files.table_formats.sheet import Sheet, header
+from fluffle.worker.files.table_formats.sheet import Header, Sheet
 from fluffle.worker.files.unreadable import Unreadable
 
 #: Programs write ``="007"`` to keep zeros in spreadsheets.
@@ -49,20 +49,15 @@ class Layout(NamedTuple):
         return None if has_more or len(cells) < width else cells[:width]
 
 
-def layout_of(text: bytes, wanted: Sequence[str], delimiters: Sequence[str]) -> Layout | None:
-    """Returns the layout of the topmost header that has the wanted names, if there is one."""
-    layouts = []
-    for mark in delimiters:
-        records = records_in(text, mark, spaced=mark != " ")
-        found = header((record.cells for record in records), wanted)
-        if found.fits:
-            names = [name.strip() for name in found.names]
-            while not names[-1]:
-                names.pop()
-            following = next(records, None)
-            skipped = following.line - 1 if following else len(text.splitlines())
-            layouts.append(Layout(names, [mark], skipped, len(found.names) - len(names)))
-    return min(layouts, key=lambda one: one.skipped, default=None)
+def layout_of(text: bytes, delimiter: str, found: Header) -> Layout:
+    """Returns the layout that this header gives."""
+    names = [name.strip() for name in found.names]
+    while not names[-1]:
+        names.pop()
+    records = records_in(text, delimiter, spaced=delimiter != " ")
+    following = next(islice(records, found.place + 1, None), None)
+    skipped = following.line - 1 if following else len(text.splitlines())
+    return Layout(names, [delimiter], skipped, len(found.names) - len(names))
 
 
 def read_lines(source: str, text: bytes, layout: Layout) -> Sheet:

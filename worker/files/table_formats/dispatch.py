@@ -11,7 +11,6 @@ import pyarrow as pa
 
 from fluffle.base.errors import printable
 from fluffle.schemas import UserError
-from fluffle.worker.data.reading_context import reads_by_patient
 from fluffle.worker.files.table_formats.csv_files import read_text
 from fluffle.worker.files.table_formats.sheet import Sheet
 from fluffle.worker.files.table_formats.type_detection import is_workbook, read_decompressed
@@ -36,8 +35,7 @@ def sheet_in(file: Path, wanted: Sequence[str], form: FormatOptions, is_alone: b
     if isinstance(form.names, str | set) or (form.names is not None and len(form.names) < 2):
         raise UserError("names= must be a list with a name for each column")
     names = None if form.names is None else [str(name).strip() for name in form.names]
-    # Without a header, the first bytes are a patient's, and must not look like another format.
-    data = read_decompressed(file, () if names and reads_by_patient() else wanted)
+    data = read_decompressed(file)
     if is_workbook(data):
         return read_workbook(str(file), data, wanted, form.sheet, names)
     if form.sheet is not None and is_alone:

@@ -17,13 +17,17 @@ from fluffle.worker.data.spellings import ClassOrder
 DELIMITERS = (",", ";", "\t", "|")
 #: The largest number of records above the table, such as a title and comments.
 _ABOVE = 100
-#: The remedy for text that is not in UTF-8.
-ENCODE = "save the file as UTF-8, or name its encoding, such as encoding='cp1252'"
+#: What a decoder puts in the place of bytes that are no text in its encoding.
+UNDECODED = "\ufffd"
+#: The cause and the remedy for text that is not in UTF-8.
+NO_UTF8 = (
+    "is not text in UTF-8. Save the file as UTF-8, or name its encoding, as in encoding='cp1252'"
+)
 #: Labels of a row that sums up the rows above it.
 TOTAL = re.compile(
     r"(?:(?:grand|overall) )?totals?|sum|average|mean|summe|gesamt(?:summe|ergebnis)?|mittelwert"
     r"|durchschnitt|somme|moyenne|totale|media|suma|totaal|gemiddelde|итого|всего|合计|总计|合計|평균|합계"
-    r"|total g[eé]n[eé]ral|totale complessivo|eindtotaal",
+    r"|total g.n.ral|totale complessivo|eindtotaal",
     re.IGNORECASE,
 )
 
@@ -34,6 +38,10 @@ Dropped = Sequence[str] | Mapping[str, Sequence[str]]
 
 class NoRows(UserError):
     """A table has no examples. In a folder, the other files are still read."""
+
+
+class NoUtf8(UserError):
+    """A table needs ``encoding=``, because its bytes do not show their code page."""
 
 
 @dataclass(slots=True)
@@ -52,8 +60,8 @@ class Sheet:
     mark: str | None = None
     #: Columns with row names or row numbers, according to the program that wrote the file.
     index: frozenset[str] = frozenset()
-    #: Whether the text is in an unknown code page, so that only ASCII characters are certain.
-    is_code_page: bool = False
+    #: Whether the text has ``UNDECODED``. This matters only in the names and cells that are read.
+    has_undecoded: bool = False
     #: The message for an empty cell.
     empty: str = "the cell is empty"
     #: Warnings about how the table was read.
@@ -70,6 +78,11 @@ class Sheet:
     may_lack_header: bool = False
     #: None unless the table is a text.
     delimiter: str | None = None
+
+    def check_decoded(self, text: str, where: str) -> None:
+        """Raises: NoUtf8 if this name or cell has lost letters."""
+        if self.has_undecoded and UNDECODED in text:
+            raise NoUtf8(f"{where}: {text!r} {NO_UTF8}")
 
 
 @dataclass(kw_only=True)

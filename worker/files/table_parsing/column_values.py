@@ -18,7 +18,7 @@ from fluffle.worker.data.feature_encoding import Rule
 from fluffle.worker.data.spellings import spelling_key
 from fluffle.worker.files.reading_summary import format_count
 from fluffle.worker.files.table_formats import cell_parsing
-from fluffle.worker.files.table_formats.sheet import ENCODE
+from fluffle.worker.files.table_formats.sheet import UNDECODED
 from fluffle.worker.files.table_parsing import arrow_columns
 from fluffle.worker.files.table_parsing.error_hints import Remedies
 from fluffle.worker.files.table_parsing.file_table import SAMPLE_ROWS, FileTable
@@ -189,9 +189,8 @@ class ColumnReader:
         for code, word in enumerate(words):
             if not word or (is_float and word == "nan"):
                 self._refuse(int(np.argmax(rows == code)), self._remedies.missing(""))
-            if self._sheet.is_code_page and not word.isascii():
-                why = f"{word!r} is not text in utf-8: {ENCODE}"
-                self._refuse(int(np.argmax(rows == code)), why)
+            if self._sheet.has_undecoded and UNDECODED in word:
+                self._sheet.check_decoded(word, self._where(int(np.argmax(rows == code))))
         return words, rows
 
     def _cast(self, column: ArrowColumn, whole: bool) -> NDArray[Any] | None:
@@ -307,6 +306,13 @@ class ColumnReader:
         self._refuse(int(np.argmax(rows == words.index(cell))), why)
 
     def _refuse(self, row: int, why: str) -> NoReturn:
-        where = self._sheet.place(int(self._rows[row]))
+        where = self._where(row)
+        if self._sheet.has_undecoded:  # only a text has this, so its cell is a str
+            cell = self._sheet.columns[self._place][self._rows[row]].as_py()
+            self._sheet.check_decoded(str(cell), where)
         why = why.replace(ascii(cell_parsing.OWN)[1:-1], "")
-        raise UserError(f"{self._table.source}, {where}, column {self._name!r}: {why}")
+        raise UserError(f"{where}: {why}")
+
+    def _where(self, row: int) -> str:
+        place = self._sheet.place(int(self._rows[row]))
+        return f"{self._table.source}, {place}, column {self._name!r}"

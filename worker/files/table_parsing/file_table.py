@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from functools import cached_property
 
 import numpy as np
@@ -18,7 +18,6 @@ from fluffle.worker.files.reading_summary import format_names
 from fluffle.worker.files.table_formats import cell_parsing
 from fluffle.worker.files.table_formats.sheet import ColumnRequest, NoRows, Sheet, column_key
 from fluffle.worker.files.table_parsing import arrow_columns
-from fluffle.worker.files.table_parsing.argument_warnings import near_miss_warnings
 from fluffle.worker.files.table_parsing.example_rows import example_rows, rows_of_empty_cells
 
 #: The number of first rows from which a warning or a remedy judges a column.
@@ -72,7 +71,8 @@ class FileTable:
         self._numeric.update(
             at for at, rule in self.rules.items() if rule.column.categories is None
         )
-        self.doubts += self._near_misses()
+        for place in self.rules:
+            self.sheet.check_decoded(self.sheet.names[place], f"{self.source}, header")
         for value, places in self._dropped():
             cell = str(value)
             has_cell = np.zeros(len(self.rows), bool)
@@ -105,19 +105,6 @@ class FileTable:
         if isinstance(given, Mapping):
             return [(cell, {self.place_of(name)}) for name in given for cell in given[name]]
         return [(cell, self._numeric | self.named | self.rules.keys()) for cell in given]
-
-    def _near_misses(self) -> Iterator[str]:
-        dropped = self._dropped()
-        for place, name in enumerate(self.sheet.names):
-            rule = self.rules.get(place)
-            has_numbers = rule is not None and rule.column.categories is None
-            for argument, values in (
-                ("drop_rows_with", [str(cell) for cell, places in dropped if place in places]),
-                ("missing", rule.column.missing if rule else ()),
-            ):
-                if values:
-                    column = arrow_columns.cells_of(self.sheet.columns[place], self.rows)
-                    yield from near_miss_warnings(argument, values, name, column, has_numbers)
 
     def thousands_warnings(self, mark: str) -> list[str]:
         """Returns a warning if this decimal mark makes 3125 of 3.125, and no cell confirms it."""
@@ -213,6 +200,8 @@ class FileTable:
                 f"{self.source} has several columns with the name {name!r}. Rename them, or list "
                 "other columns in features=[…]."
             )
+        for other in self.sheet.names:
+            self.sheet.check_decoded(other, f"{self.source}, header")
         near = closest_name(name, self.sheet.names)
         meant = f". Did you mean {near!r}?" if near else "."
         there = " ".join(format_names(self.sheet.names, 20).split())

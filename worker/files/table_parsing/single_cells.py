@@ -22,7 +22,7 @@ from fluffle.worker.data.groups import names_a_group
 from fluffle.worker.data.spellings import category_indices, spelling_key
 from fluffle.worker.files.reading_summary import format_names
 from fluffle.worker.files.table_formats import cell_parsing
-from fluffle.worker.files.table_formats.sheet import TOTAL
+from fluffle.worker.files.table_formats.sheet import NO_UTF8, TOTAL, UNDECODED
 from fluffle.worker.files.table_parsing import arrow_columns
 from fluffle.worker.files.table_parsing.column_values import SHORTENED, WITH_COMMA, ColumnReader
 from fluffle.worker.files.table_parsing.example_rows import is_summary_label
@@ -242,6 +242,8 @@ class SingleCells:
         errors = {}
         for cell in cells:
             try:
+                if UNDECODED in cell:
+                    raise UserError(f"{cell!r} {NO_UTF8}")
                 found.append(read(cell))
             except UserError as error:
                 errors[len(found)] = str(error).replace(ascii(cell_parsing.OWN)[1:-1], "")

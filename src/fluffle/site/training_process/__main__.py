@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import faulthandler
+import io
 import logging
 import os
 import queue
@@ -17,7 +18,6 @@ from typing import Any
 
 from fluffle.base.errors import describe
 from fluffle.base.memory import trim_memory
-from fluffle.base.terminal import replace_unencodable
 from fluffle.schemas.codec import Buffer
 from fluffle.site.training_process.framing import GREETING, frame_of, read_frame
 from fluffle.site.training_process.protocol import (
@@ -142,7 +142,8 @@ def _frame_or_failure(reply: Value) -> list[Buffer]:
 def _main() -> None:
     channel = _Channel()
     for stream in (sys.stdout, sys.stderr):
-        replace_unencodable(stream)
+        if isinstance(stream, io.TextIOWrapper):
+            stream.reconfigure(errors="backslashreplace")
     faulthandler.enable(all_threads=False)  # after a crash, the site's log names the line
     # A supervisor may signal all processes of a site, which then wants to finish its training.
     signal.signal(signal.SIGTERM, lambda *_: None)
