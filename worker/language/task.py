@@ -193,7 +193,7 @@ class LanguageInternals(TorchInternals):
         return task.request.base.known_sha256(material.folder, material.tokenizer, material.classes)
 
 
-class LanguageTask(TorchTask, label=GROUP, batch_weight=counted_labels):
+class LanguageTask(TorchTask, label=GROUP, batch_weight=counted_labels, outputs="classes"):
     """What ``language_task`` returns."""
 
     request: ClassVar[Request]

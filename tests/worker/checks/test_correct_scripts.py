@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import copy
-import re
 
 import numpy as np
 import pytest
@@ -44,35 +43,6 @@ def with_outputs(loss):
         return loss(outputs, batch[1]), outputs
 
     return step
-
-
-@pytest.mark.parametrize(
-    ("model", "x", "y", "loss", "per"),
-    [
-        (nn.Linear(4, 3), X, Y, F.cross_entropy, 1),
-        (nn.Linear(4, 4), X, X, lambda o, y: F.mse_loss(o, y, reduction="sum"), 50),
-        (
-            nn.Embedding(5, 5),
-            TOKENS,
-            TOKENS,
-            lambda o, y: F.cross_entropy(o.mT, y, ignore_index=0),
-            1,
-        ),
-    ],
-    ids=["classes", "sum", "padding"],
-)
-def test_what_is_inferred_can_be_stated(model, x, y, loss, per, run, said):
-    def result(**stated):
-        said.clear()
-        task = fl.torch_task(model, *halves(x, y), step=with_outputs(loss), **stated)
-        done = run(task, clients=2)
-        assert done.loss == pytest.approx(loss(done.model(x[150:]), y[150:]).item() / per, 1e-5)
-        return re.findall(r"(?:assumes|as in) (.*?)\.(?: To|$)", "\n".join(said), re.M)
-
-    advised = result()
-    assert advised
-    assert "release" not in str(said)
-    assert not result(**eval(f"dict({', '.join(advised).replace(' and ', ', ')})"))
 
 
 def test_an_anomaly_detector_trains_on_one_class(run):

@@ -49,7 +49,7 @@ def test_a_wrong_gradient_of_micro_batches_names_the_weight(micro, said) -> None
         task = task_of(lambda: nn.Linear(4, 3), TAGGED, loss=masked, **stated)
         return turn(task, micro_batch_size=micro, learning_rate=0.5)
 
-    for stated in ({}, {"batch_weight": "examples"}, {"batch_weight": "sum"}):
+    for stated in ({"batch_weight": "examples"}, {"batch_weight": "sum"}):
         result(micro, **stated)
         assert any("off that of the whole batch" in one and "batch_weight" in one for one in said)
     stated = {"batch_weight": lambda batch: (batch[1] > 0).sum()}
@@ -57,21 +57,19 @@ def test_a_wrong_gradient_of_micro_batches_names_the_weight(micro, said) -> None
     assert "batch_weight" not in str(said)
 
 
-def test_a_mask_of_release_040_keeps_its_result_with_weights_of_zeros(said) -> None:
+def test_a_mask_is_noticed_with_weights_of_zeros() -> None:
     model = nn.Linear(4, 3, bias=False)
     nn.init.zeros_(model.weight)
-    task = task_of(model, TAGGED, loss=lambda o, y: F.cross_entropy(o.mT, y, ignore_index=0))
-    assert_same(*(turn(task, micro_batch_size=size, learning_rate=0.5) for size in (None, 2)))
-    assert "reads the loss as a mean over the targets" in str(said)
-    assert "(batch[1] != 0).sum()" in str(said)
+    with pytest.raises(fl.UserError, match="batch_weight=lambda"):
+        trainer_of(task_of(model, TAGGED, loss=masked))
 
 
-def test_padding_that_no_trial_batch_has_keeps_its_result() -> None:
+def test_padding_that_no_trial_batch_has_is_noticed() -> None:
     x, y = TAGGED[0], torch.ones(40, 9, dtype=torch.int64)
     y[15, 1:] = -100
     task = task_of(nn.Linear(4, 3), (x, y), loss=lambda o, y: F.cross_entropy(o.mT, y))
-    model, found = turn(task, batch_size=2)
-    assert found["loss"] == pytest.approx(F.cross_entropy(model(x).mT, y).item(), rel=1e-5)
+    with pytest.raises(fl.UserError, match="batch_weight=lambda"):
+        trainer_of(task, batch_size=2)
 
 
 def test_dropout_batch_norm_and_random_transforms_are_no_false_alarm(said) -> None:
@@ -89,6 +87,7 @@ def test_dropout_batch_norm_and_random_transforms_are_no_false_alarm(said) -> No
 
 def test_padding_that_only_the_loss_masks_names_the_ignored_label(said) -> None:
     arguments = {"model": nn.Linear(4, 3), "data": TAGGED, "loss": masked, "outputs": "tokens"}
+    arguments["batch_weight"] = lambda batch: (batch[1] > 0).sum()
     model, found = turn(task_of(**arguments, ignore_index=0))
     x, y = TAGGED
     assert found["accuracy"] == pytest.approx((model(x).argmax(2) == y)[y > 0].float().mean())
@@ -139,6 +138,7 @@ BINARY = {"model": lambda: flat(1), "loss": nn.BCEWithLogitsLoss()}
 HINGE = {"model": lambda: flat(1), "data": (X, Y % 2), "metrics": ["f1"]}
 HINGE["loss"] = lambda o, y: (1 - o[:, 0] * (2 * y - 1)).relu().mean()
 RARE = {"model": lambda: flat(1), "data": (X, (torch.arange(40) % 20 == 0).float()[:, None])}
+RARE["batch_weight"] = "examples"
 #: The words of a refusal: the arguments that cause it, and those that follow its advice.
 REFUSALS = {
     "Set training.batch_size = 5": ({"data": DataLoader(ITEMS, 5)}, {"data": LOADER}),
@@ -262,11 +262,10 @@ def test_a_training_that_changes_no_weight_is_named_once(tmp_path, said) -> None
     assert "version_schedule has reached the rate 0" in line
 
 
-def test_the_advised_batch_weight_fits_a_dict(said) -> None:
+def test_the_advised_batch_weight_fits_a_dict() -> None:
     items = [{"input": x, "target": y} for x, y in zip(*TAGGED, strict=True)]
-    task = task_of(nn.Linear(4, 3), items, loss=masked, ignore_index=0)
-    trainer_of(task, micro_batch_size=2)
-    assert any("lambda batch: (batch['target'] != 0).sum()" in one for one in said)
+    with pytest.raises(fl.UserError, match=r"lambda batch: \(batch\['target'\] != 0\)\.sum"):
+        trainer_of(task_of(nn.Linear(4, 3), items, loss=masked, ignore_index=0))
 
 
 def test_a_loss_with_weights_takes_one_squeezed_output() -> None:

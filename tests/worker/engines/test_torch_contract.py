@@ -1,5 +1,5 @@
-"""What the random programs of ``test_torch_oracle.py`` lack: code that depends on release 0.3.0,
-models that take only some batches, and what Fluffle says about a task.
+"""What the random programs of ``test_torch_oracle.py`` lack: code that would be wrong in a plain
+loop, models that take only some batches, and what Fluffle says about a task.
 """
 
 from __future__ import annotations
@@ -50,37 +50,33 @@ MSE_OF_INTEGERS = "fails" if torch.__version__ < "2.7" else "compares each examp
         (lambda o, y: F.huber_loss(o, y.view_as(o)), "fails"),
     ],
 )
-def test_a_loss_that_needs_reshaped_targets_keeps_its_result(loss, why, said) -> None:
-    def result(y: Any) -> Any:
-        return turn(fl.torch_task(lambda: flat(1), (X, y), (X, y), loss=loss))
+def test_a_loss_that_needs_reshaped_targets_is_refused(loss, why) -> None:
+    def task(y: Any) -> Any:
+        return fl.torch_task(lambda: flat(1), (X, y), (X, y), loss=loss)
 
-    expected = result((Y % 2)[:, None].float())
-    assert not any("Convert them" in line for line in said)
-    assert_same(result(Y % 2), expected)
-    assert any(line.startswith(f"the loss {why}") for line in said)
+    with pytest.raises(fl.UserError, match=f"the loss {why}.*view_as"):
+        trainer_of(task(Y % 2))
+    turn(task((Y % 2)[:, None].float()))
 
 
-def test_a_metric_in_numpy_that_needs_reshaped_targets_keeps_its_result(said) -> None:
+def test_a_metric_in_numpy_that_needs_reshaped_targets_is_refused() -> None:
     data = X, Y % 2
     metrics = {"right": lambda o, y: np.mean((o.numpy() > 0) == y.numpy())}
-    task = fl.torch_task(lambda: flat(1), data, data, loss=nn.MSELoss(), metrics=metrics)
-    model, found = turn(task)
-    assert found["right"] == pytest.approx(((model(X)[:, 0] > 0) == data[1]).float().mean().item())
-    assert any(line.startswith("the metric right compares") for line in said)
+    with pytest.raises(fl.UserError, match=r"the metric right compares.*view_as"):
+        trainer_of(fl.torch_task(lambda: flat(1), data, data, loss=nn.MSELoss(), metrics=metrics))
 
 
 @pytest.mark.parametrize("has_step", [False, True])
-def test_code_that_overflows_with_labels_in_bytes_keeps_its_result(has_step, said) -> None:
+def test_code_that_overflows_with_labels_in_bytes_is_refused(has_step) -> None:
     def hinge(outputs: Any, y: Any) -> Any:
         return (1 - outputs.view(-1) * (2 * y.view(-1) - 1)).relu().mean()
 
-    def result(y: Any) -> Any:
-        step = {"step": lambda model, batch: hinge(model(batch[0]), batch[1])}
-        code = step if has_step else {"loss": hinge}
-        return turn(fl.torch_task(lambda: flat(1), (X, y), (X, y), **code))
-
-    assert_same(result((Y % 2).byte()), result(Y % 2))
-    assert any("overflows" in line for line in said)
+    step = {"step": lambda model, batch: hinge(model(batch[0]), batch[1])}
+    data = X, (Y % 2).byte()
+    with pytest.raises(fl.UserError, match="overflows with targets in bytes"):
+        trainer_of(
+            fl.torch_task(lambda: flat(1), data, data, **step if has_step else {"loss": hinge})
+        )
 
 
 def test_a_loss_of_margins_has_an_accuracy() -> None:
@@ -88,13 +84,8 @@ def test_a_loss_of_margins_has_an_accuracy() -> None:
     assert found["accuracy"] == pytest.approx((model(X).argmax(1) == Y).float().mean().item())
 
 
-def test_a_loss_that_hides_its_classes_has_an_accuracy_if_the_metrics_name_it() -> None:
-    def hidden(outputs: Any, y: Any) -> Any:
-        return F.cross_entropy(outputs, torch.tensor(y.tolist()))
-
-    assert "accuracy" not in turn(fl.torch_task(flat, DATA, DATA, loss=hidden))[1]
-    model, found = turn(fl.torch_task(flat, DATA, DATA, loss=hidden, metrics=["accuracy"]))
-    assert found["accuracy"] == pytest.approx((model(X).argmax(1) == Y).float().mean().item())
+def counted(batch: Any) -> Any:
+    return (batch[1] != -100).sum()
 
 
 def test_a_step_gets_the_named_accuracy_of_its_tokens() -> None:
@@ -105,8 +96,12 @@ def test_a_step_gets_the_named_accuracy_of_its_tokens() -> None:
         outputs = model(batch[0])
         return F.cross_entropy(outputs.flatten(0, 1), batch[1].flatten()), outputs
 
-    task = fl.torch_task(lambda: nn.Linear(4, 3), (x, y), (x, y), step=step, metrics=["accuracy"])
-    model, found = turn(task)
+    arguments = {"step": step, "metrics": ["accuracy"], "batch_weight": counted}
+    with pytest.raises(fl.UserError, match="outputs='tokens'"):
+        trainer_of(fl.torch_task(nn.Linear(4, 3), (x, y), (x, y), **arguments))
+    model, found = turn(
+        fl.torch_task(nn.Linear(4, 3), (x, y), (x, y), outputs="tokens", **arguments)
+    )
     right = (model(x).argmax(2) == y)[y != -100]
     assert found["accuracy"] == pytest.approx(right.float().mean().item())
 
@@ -118,7 +113,10 @@ def test_a_step_gets_the_named_accuracy_of_its_probabilities() -> None:
         outputs = model(batch[0])[:, 0].sigmoid()
         return F.binary_cross_entropy(outputs, batch[1]), outputs
 
-    model, found = turn(fl.torch_task(lambda: flat(1), data, data, step=step, metrics=["accuracy"]))
+    arguments = {"step": step, "metrics": ["accuracy"]}
+    with pytest.raises(fl.UserError, match="outputs='probability'"):
+        trainer_of(fl.torch_task(flat(1), data, data, **arguments))
+    model, found = turn(fl.torch_task(flat(1), data, data, outputs="probability", **arguments))
     right = (model(X)[:, 0] > 0) == (Y > 1)
     assert found["accuracy"] == pytest.approx(right.float().mean().item())
 
@@ -139,7 +137,10 @@ def test_the_loss_of_random_masks_is_that_of_all_masked_tokens(size: int) -> Non
         return loss
 
     items = [*zip(X, Y, strict=True)]
-    task = fl.torch_task(lambda: nn.Linear(4, 4), items, items, step=step, collate=masking)
+    arguments = {"step": step, "collate": masking}
+    with pytest.raises(fl.UserError, match="batch_weight=lambda"):
+        trainer_of(fl.torch_task(nn.Linear(4, 4), items, items, **arguments), batch_size=size)
+    task = fl.torch_task(nn.Linear(4, 4), items, items, batch_weight=counted, **arguments)
     _, found = turn(task, batch_size=size)
     losses, counts = zip(*seen[-40 // size :], strict=True)
     assert found["loss"] == pytest.approx(np.average(losses, weights=counts))
@@ -167,37 +168,36 @@ def test_an_item_may_be_a_list_of_crops() -> None:
     assert_same(cropped, turn(fl.torch_task(flat, DATA, DATA)))
 
 
-def test_a_loss_may_compare_all_pairs_on_purpose(said) -> None:
+def test_a_loss_may_compare_all_pairs_on_purpose() -> None:
     def ranking(outputs: Any, y: Any) -> Any:
         return ((outputs.T - outputs + 1).relu() * (y[:, None] > y)).mean()
 
     model, found = turn(fl.torch_task(lambda: flat(1), DATA, DATA, loss=ranking), batch_size=40)
     assert found == pytest.approx({"loss": ranking(model(X), Y).item()})
-    assert not any("Convert them" in line for line in said)
 
 
-def test_a_step_that_needs_converted_dtypes_keeps_its_result(said) -> None:
-    data = X.double().numpy(), Y.int().numpy()
-    assert_same(
-        turn(fl.torch_task(flat, data, data, step=with_loss)), turn(fl.torch_task(flat, DATA, DATA))
-    )
-    assert any("convert the dtypes of the data" in line for line in said)
+@pytest.mark.parametrize("data", [(X.double(), Y), (X, Y.int())])
+def test_a_step_that_needs_other_dtypes_is_refused(data) -> None:
+    with pytest.raises(fl.UserError, match=r"as in x\.float\(\) and y\.long"):
+        trainer_of(fl.torch_task(flat, data, data, step=with_loss))
 
 
 @pytest.mark.parametrize("needs_tensors", [False, True])
-def test_a_collate_gets_the_items_of_hugging_face_as_they_are(needs_tensors, said) -> None:
+def test_a_collate_gets_the_items_of_hugging_face_as_they_are(needs_tensors) -> None:
     datasets = pytest.importorskip("datasets")
     data = datasets.Dataset.from_dict({"image": X.tolist(), "label": Y.tolist()})
 
     def collate(items: list[Any]) -> Any:
         images = [item["image"] for item in items]
-        assert isinstance(images[0], torch.Tensor if needs_tensors else list)
-        x = torch.stack([*map(torch.as_tensor, images)])
+        x = torch.stack(images) if needs_tensors else torch.tensor(images)
         return x, torch.tensor([item["label"] for item in items])
 
+    if needs_tensors:
+        with pytest.raises(fl.UserError, match="with_format"):
+            trainer_of(fl.torch_task(flat, data, data, collate=collate))
+        data = data.with_format("torch")
     own = turn(fl.torch_task(flat, data, data, collate=collate))
     assert_same(own, turn(fl.torch_task(flat, DATA, DATA)))
-    assert any("with_format" in line for line in said) == needs_tensors
 
 
 def test_the_label_of_longer_items_is_named_or_said(said) -> None:

@@ -55,7 +55,10 @@ def texts(step):
     def model():
         return nn.Sequential(nn.Embedding(7, 5), nn.Linear(5, 7))
 
-    return fl.torch_task(model, TEXTS, TEXTS, step=step, collate=padded)
+    def count(batch):
+        return (batch[1] != -100).sum()
+
+    return fl.torch_task(model, TEXTS, TEXTS, step=step, collate=padded, batch_weight=count)
 
 
 def summed(model, batch):
@@ -77,7 +80,7 @@ CASES = {
     "tokens, fedprox": (lambda: texts(by_token), {"proximal_mu": 1.0}),
     "tokens, privacy": (lambda: texts(by_own_count), PRIVATE | {"weighting": "uniform"}),
     "tokens, own terms": (lambda: texts(by_token), {"algorithm": Decayed}),
-    "a sum, own terms": (lambda: plain(step=summed), {"algorithm": Decayed}),
+    "a sum, own terms": (lambda: plain(step=summed, batch_weight="sum"), {"algorithm": Decayed}),
 }
 
 

@@ -83,7 +83,7 @@ def test_a_regression_with_time_first_is_refused() -> None:
     assert metrics["mae"] == pytest.approx(metrics["loss"], rel=1e-4)
 
 
-def test_an_accuracy_that_nobody_asked_for_does_not_end_the_run(said) -> None:
+def test_a_default_accuracy_of_outputs_in_another_order_is_refused() -> None:
     def loss(outputs: Any, y: Any) -> Any:
         return F.cross_entropy(outputs.flip(0), y)
 
@@ -91,11 +91,9 @@ def test_an_accuracy_that_nobody_asked_for_does_not_end_the_run(said) -> None:
         outputs = model(batch[0].flip(0))
         return loss(outputs, batch[1]), outputs
 
-    turn(fl.torch_task(flat, (X, Y), (X, Y), step=step))
-    assert any("batch first" in line and "metrics=[]" in line for line in said)
-    said.clear()
+    with pytest.raises(fl.UserError, match=r"metrics=\[\]"):
+        trainer_of(fl.torch_task(flat, (X, Y), (X, Y), step=step))
     assert "accuracy" not in turn(fl.torch_task(flat, (X, Y), (X, Y), step=step, metrics=[]))[1]
-    assert "batch first" not in str(said)
 
 
 CORRECT = {

@@ -42,6 +42,10 @@ def step(model, batch):
     return model(**batch)
 
 
+def counted(batch):
+    return (batch["labels"][:, 1:] != -100).sum()
+
+
 def texts(target="labels"):
     """Counting tokens, sorted by length. The first 16 texts have no token to predict."""
     tokens = (torch.arange(64)[:, None] + torch.arange(12)) % 8
@@ -52,7 +56,7 @@ def texts(target="labels"):
 
 @pytest.mark.parametrize("batch_size", [1, 5])
 def test_a_language_model_has_its_mean_loss_over_tokens(batch_size, tmp_path):
-    task = fl.torch_task(LanguageModel, texts(), texts(), step=step)
+    task = fl.torch_task(LanguageModel, texts(), texts(), step=step, batch_weight=counted)
     run = fl.run(
         task=task, versions=6, batch_size=batch_size, optimizer="adam", learning_rate=0.2,
         out=tmp_path, **QUICK,
@@ -109,7 +113,7 @@ def test_an_own_loss_without_targets_counts_if_it_has_a_value(has_value):
 
     x, y = pictures(40)
     y[20:] = -100
-    trainer = trainer_of(fl.torch_task(cnn, (x, y), (x, y), loss=Own()))
+    trainer = trainer_of(fl.torch_task(cnn, (x, y), (x, y), loss=Own(), batch_weight="examples"))
     assert ("loss" in trainer.train(trainer.initial(), Job("1", 1, 0)).metrics) == has_value
 
 
@@ -127,9 +131,9 @@ def test_a_step_gets_the_kind_of_dict_that_collate_makes():
 
     task = fl.torch_task(
         LanguageModel, texts(), texts(), collate=lambda items: Encoding(default_collate(items)),
-        step=lambda model, batch: model(**batch.to("cpu")),
+        step=lambda model, batch: model(**batch.to("cpu")), batch_weight=counted,
     )  # fmt: skip
-    usual = fl.torch_task(LanguageModel, texts(), texts(), step=step)
+    usual = fl.torch_task(LanguageModel, texts(), texts(), step=step, batch_weight=counted)
     found = [one.evaluate(one.initial()) for one in map(trainer_of, (task, usual))]
     assert found[0] == found[1]
 

@@ -60,14 +60,13 @@ def test_an_object_is_copied_and_a_function_of_scikit_learn_gets_its_order(tmp_p
     rmse = torchmetrics.MeanSquaredError(squared=False)
     rmse.update(torch.tensor([3.0]), torch.tensor([0.0]))  # the user has used it
     metrics = {"rmse": rmse, "r2": fl.over_all(sklearn.r2_score)}
-    pair = x, y.float()
+    pair = x, y.float()[:, None]
     task = fl.torch_task(lambda: nn.Linear(2, 1), pair, pair, loss=nn.MSELoss(), metrics=metrics)
-    run, said = run_of(task, tmp_path, clients=2)
+    run, _ = run_of(task, tmp_path, clients=2)
     found = run.summary["metrics"]
     assert found["rmse"] == pytest.approx(math.sqrt(found["loss"]), rel=1e-5)
     assert found["r2"] == pytest.approx(sklearn.r2_score(y, run.model(x).detach()), rel=1e-4)
     assert rmse.compute() == 3
-    assert "the metric rmse fails with what a DataLoader gives" in said
     last = run.updates.iloc[-1]
     assert last["train_rmse"] == pytest.approx(math.sqrt(last["train_loss"]), rel=1e-5)
 
@@ -115,7 +114,9 @@ def test_the_perplexity_follows_the_layout_of_an_own_loss(tmp_path, shift):
 
     tokens = torch.randint(8, (40, 8), generator=torch.Generator().manual_seed(0))
     pair = tokens, tokens.masked_fill(torch.arange(8) > 1 + torch.arange(40)[:, None] // 6, -100)
-    task = fl.torch_task(lambda: nn.Embedding(8, 8), pair, pair, loss=loss, metrics=["perplexity"])
+    stated = {"outputs": ("tokens", "next_tokens")[shift], "metrics": ["perplexity"]}
+    stated["batch_weight"] = lambda batch: (batch[1][:, shift:] != -100).sum()
+    task = fl.torch_task(lambda: nn.Embedding(8, 8), pair, pair, loss=loss, **stated)
     run, _ = run_of(task, tmp_path, clients=1)
     expected = loss(run.model(tokens), pair[1]).exp().item()
     assert run.summary["metrics"]["perplexity"] == pytest.approx(expected, rel=1e-4)

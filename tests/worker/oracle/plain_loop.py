@@ -1,7 +1,8 @@
 """Holds random PyTorch programs against a plain loop: ``make oracle-torch N=2000``, or ``SEED=17``.
 
 A turn must give the loop's weights, and its functions must get what they get in the loop. An
-evaluation must give the figures of one batch of all test examples. Exit code 1 if one does not.
+evaluation must give the figures of one batch of all test examples. A program that has not
+stated what its loss needs may instead be refused with the remedy. Exit code 1 if one differs.
 """
 
 from __future__ import annotations
@@ -19,7 +20,6 @@ from torch.utils.data import DataLoader
 
 import fluffle as fl
 from fluffle.worker.engines.registry import TORCH
-from fluffle.worker.engines.torch.contract.resolution import warnings_of
 from fluffle.worker.engines.torch.device.selection import device
 from fluffle.worker.training.interface import Job
 from tests.worker.engines.torch_tasks import trainer_of
@@ -39,7 +39,12 @@ def compare(program: Program) -> None:
         with pytest.raises(fl.UserError, match=program.cause):
             trainer_of(_task_of(program), **keys)
         return
-    trainer = trainer_of(_task_of(program), **keys)
+    try:
+        trainer = trainer_of(_task_of(program), **keys)
+    except fl.UserError as error:
+        if any(remedy in str(error) for remedy in program.lacks):
+            return
+        raise
     program.got.clear()
     tensors = trainer.train(trainer.initial(), JOB).tensors
     got = {name: program.got.pop(name) for name in [*program.got]}
@@ -51,10 +56,6 @@ def compare(program: Program) -> None:
     metrics, _ = trainer.evaluate(tensors)
     expected = _of_all_examples(program, ours)
     assert metrics == pytest.approx(expected, rel=1e-4, abs=1e-6), f"{metrics} != {expected}"
-    needed = set() if program.choices["states"] else {"batch_weight", "outputs"}
-    if program.choices["items"] == "dicts with a text":
-        needed.add("batches")
-    assert warnings_of(trainer.task).keys() <= needed, warnings_of(trainer.task)
 
 
 def _task_of(program: Program) -> Any:

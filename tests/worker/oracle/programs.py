@@ -39,8 +39,6 @@ class Loss(NamedTuple):
     fit: Function | None = None
     #: Returns what the loss of these targets divides by, unless that is the number of examples.
     divisor: Any = None
-    #: Whether release 0.4.0 needed no ``batch_weight`` for the right result.
-    was_right: bool = True
 
 
 class Problem(NamedTuple):
@@ -99,7 +97,7 @@ def _spelled(mean: Function) -> Loss:
     def loss(outputs: Any, y: Any) -> Any:
         return mean(F.cross_entropy(outputs, y.long(), reduction="none"), (y >= 0).float())
 
-    return Loss(loss, divisor=_counted, was_right=False)
+    return Loss(loss, divisor=_counted)
 
 
 def _dice(outputs: Any, y: Any) -> Any:
@@ -302,6 +300,8 @@ class Program:
     expected: dict[str, Function] = field(default_factory=dict)
     #: Words of the refusal, if the program has a mistake.
     cause: str | None = None
+    #: Words of the remedies that the program has not followed.
+    lacks: list[str] = field(default_factory=list)
     #: The program's own functions, and the one that has a typo.
     functions: list[str] = field(default_factory=list)
     broken: str | None = None
@@ -337,8 +337,9 @@ def draw(seed: int) -> Program:
         program.arguments["sampler"] = WeightedRandomSampler(torch.rand(TRAIN), rng.randint(9, 30))
     choose("micro_batch_size", [None] if program.choices["dropout"] else (None, 1, 3))
     _draw_statements(program, problem, item, choose)
-    may_load = program.choices["states"] and program.choices["items"] != "dicts with a text"
-    choose("loader", (None, "shuffles", "in order") if may_load else [None])
+    choose("loader", (None, "shuffles", "in order"))
+    if program.lacks:  # its refusal may come before that of a mistake
+        return program
     if rng.random() < 0.05:
         program.broken = choose("typo", program.functions or [None])
         program.cause = program.broken and f"AttributeError.*typo_in_{program.broken}"
@@ -380,9 +381,7 @@ def _draw_data(program: Program, problem: Problem, choose: Any) -> Item:
     if items == "graphs":
         collates = {"joins": join}
     collate = collates[choose("collate", ["default"] if holder == "arrays" else collates)]
-    # Fluffle leaves out the text if it calls the model.
-    is_changed = collate is None or items == "dicts with a text"
-    program.arguments["collate"] = collate if is_changed else program.noting("collate", collate)
+    program.arguments["collate"] = collate and program.noting("collate", collate)
     return item
 
 
@@ -413,10 +412,16 @@ def _draw_code(program: Program, problem: Problem, item: Item, choose: Any) -> N
 
 
 def _draw_statements(program: Program, problem: Problem, item: Item, choose: Any) -> None:
-    """A program for release 0.4.0 states nothing."""
     choices, arguments = program.choices, program.arguments
     loss = problem.losses[choices["loss"]]
-    if not choose("states", (True, not loss.was_right)) or (loss.fit and choices["step"] == "none"):
+    if choices["items"] == "dicts with a text" and choices["step"] == "none":
+        program.lacks.append("remove the keys that are no inputs")
+    states = choose("states", (True, True, False))
+    if loss.fit and choices["step"] == "none":
+        return
+    if not states:
+        program.lacks += ["batch_weight="] * bool(loss.divisor or loss.sums)
+        program.lacks += ["outputs="] * (choices["problem"] in ("tokens", "padded with 0"))
         return
     if loss.divisor:
         arguments["batch_weight"] = lambda batch: loss.divisor(item.parts(batch)[1])

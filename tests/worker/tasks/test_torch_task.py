@@ -237,7 +237,7 @@ MISTAKES: dict[str, tuple[dict[str, Any], dict[str, Any]]] = {
     "no trainable weights": ({"model": cnn().requires_grad_(False)}, {}),
     "must be a function or an object": ({"loss": nn.MSELoss}, {}),
     "loss has no effect": ({"loss": nn.MSELoss(), "step": own_step}, {}),
-    "does not depend on a trainable": ({"loss": lambda outputs, y: outputs.detach().sum()}, {}),
+    "does not depend on a trainable": ({"loss": lambda outputs, y: outputs.detach().mean()}, {}),
     "metrics must have names": ({"metrics": [0.5]}, {}),
     r"test_torch_task.py, line \d+: ZeroDivisionError": ({"augment": lambda x: 1 / 0}, {}),
     "another optimizer of torch.optim": ({}, {"optimizer": "lion"}),

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import logging
+import re
 from contextlib import suppress
 from dataclasses import replace
 from fnmatch import fnmatchcase
@@ -36,7 +37,7 @@ from fluffle.worker.engines.torch.checks.task_summary import (
     log_training_step,
 )
 from fluffle.worker.engines.torch.contract.probe import TaskProbe
-from fluffle.worker.engines.torch.contract.resolution import warnings_of
+from fluffle.worker.engines.torch.data.batches import TorchBatch, given_targets
 from fluffle.worker.engines.torch.device.error_hints import explain_gpu_errors
 from fluffle.worker.engines.torch.device.memory import note_training
 from fluffle.worker.engines.torch.device.selection import on_one_core
@@ -51,7 +52,7 @@ from fluffle.worker.metrics.accumulator import naming_examples
 from fluffle.worker.tasks.per_client_metrics import Indices
 from fluffle.worker.tasks.registry import load_task, users_code
 from fluffle.worker.tasks.task import Task, examples_of
-from fluffle.worker.tasks.torch.data import LISTS_OF_CLIENTS
+from fluffle.worker.tasks.torch.data import LISTS_OF_CLIENTS, with_tensors
 from fluffle.worker.tasks.torch.task import (
     TorchTask,
     has_collate,
@@ -71,6 +72,8 @@ _OF_GRADIENTS = 5e-3
 _OF_COARSE_GRADIENTS = 5e-2
 #: Values of Lightning's counters with which the loss must be that of 0.
 _LATER = (1, 10, 1000, 1_000_003)
+#: PyTorch's errors name dtypes in these words.
+_OF_DTYPES = re.compile(r"\b(Double|double|Float|Long|Int|Short|Byte|Bool|LongTensor)\b")
 
 #: The tasks that need no further trial in this process.
 tried_tasks: WeakSet[Task] = WeakSet()
@@ -133,11 +136,7 @@ def _try_parts(plan: Plan, experiment: Experiment | None) -> None:
             _warn_of_micro_batches(probe)
         others = warning_of_base(trainer.model), trainer.sampler.warning(), disorder
         unused = trainer.sampler.unused_warning(passes)
-        lines = dict(warnings_of(task))
-        for inferred in ("batch_weight", "outputs"):  # a correct program need not state these
-            if inferred in lines:
-                log.info("%s", lines.pop(inferred))
-        for line in filter(None, [*lines.values(), *others, unused]):
+        for line in filter(None, [*others, unused]):
             log.warning("%s", line)
     tried_tasks.add(task)
 
@@ -283,7 +282,7 @@ def _try_batch(trainer: TorchTrainer, probe: TaskProbe) -> tuple[dict[str, float
     probe.reset(probe.training)
     attributes = {path: vars(layer).copy() for path, layer in trainer.model.named_modules()}
     with temporary_seed(probe.seed), torch.set_grad_enabled(probe.training):
-        batch = probe.batch()
+        batch = _trial_batch(probe)
         outputs = None
         try:
             with probe.objective.forward_pass(size):
@@ -295,6 +294,7 @@ def _try_batch(trainer: TorchTrainer, probe: TaskProbe) -> tuple[dict[str, float
             raise
         except Exception as error:
             line = error_line(error, trainer.task).rstrip(".")
+            _explain_dtypes(probe, batch, error)
             if probe.objective.has_step and not has_step(trainer.task):
                 raise UserError(
                     f"the model's training_step fails: {line}. "
@@ -317,7 +317,11 @@ def _try_batch(trainer: TorchTrainer, probe: TaskProbe) -> tuple[dict[str, float
                     "or argmax() between the model and the loss."
                 )
             note_training(trainer.weights.parameters)
-            result.loss.backward()
+            try:
+                result.loss.backward()
+            except RuntimeError as error:
+                _explain_dtypes(probe, batch, error)
+                raise
             if all(parameter.grad is None for parameter in trainer.model.parameters()):
                 raise UserError(
                     "the loss comes from another model than the one that clients train. In step(), "
@@ -328,6 +332,29 @@ def _try_batch(trainer: TorchTrainer, probe: TaskProbe) -> tuple[dict[str, float
     meter = MetricMeter(probe.objective, {})
     meter.add(size, result)
     return dict.fromkeys(meter.means, 0.0), result.outputs
+
+
+def _trial_batch(probe: TaskProbe) -> TorchBatch:
+    """Raises: UserError if an own ``collate`` fails with the lists of a Hugging Face data set."""
+    try:
+        return probe.batch()
+    except (TypeError, AttributeError) as error:
+        if with_tensors(probe.batches.items) is probe.batches.items:
+            raise
+        raise UserError(
+            f"collate fails: {error_line(error, probe.objective.task).rstrip('.')}. If it needs "
+            "tensors instead of lists, pass data.with_format('torch')."
+        ) from error
+
+
+def _explain_dtypes(probe: TaskProbe, batch: TorchBatch, error: Exception) -> None:
+    """Raises: UserError if PyTorch has refused a dtype in a step."""
+    if probe.objective.has_step and _OF_DTYPES.search(str(error)):
+        raise UserError(
+            f"the step fails: {error_line(error, probe.objective.task).rstrip('.')}. It gets "
+            f"{_describe_leaves(batch.x, 'x')} and {_describe_leaves(given_targets(batch), 'y')}, "
+            "as from a DataLoader. Convert the dtypes, as in x.float() and y.long()."
+        ) from error
 
 
 def _check_unchanged(weights: ModuleWeights, before: dict[str, dict[str, object]]) -> None:

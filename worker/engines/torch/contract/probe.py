@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 
@@ -62,11 +62,7 @@ class TaskProbe:
     def under(self, resolved: TaskContract) -> TaskProbe:
         """Returns a probe that reads the task in this way."""
         old = self.objective
-        batches = self.batches
-        if resolved.convert and not old.resolved.convert:
-            batches = resolved.convert(batches)
-        objective = Objective(old.task, old.model, old.device, resolved)
-        return replace(self, objective=objective, batches=batches)
+        return replace(self, objective=Objective(old.task, old.model, old.device, resolved))
 
     def weight_example(self) -> str:
         """Returns code for a message: a ``batch_weight`` that counts this task's targets."""
@@ -91,18 +87,10 @@ class TaskProbe:
     def result(self, factor: float = 1.0) -> StepResult:
         """Returns the trial batch's result. factor: multiplies the first trainable weights."""
         self.reset(self.training)
-        for parameter in self._trainable():
+        for parameter in self.trainable():
             parameter.detach().mul_(factor)
         with temporary_seed(self.seed), torch.set_grad_enabled(self.training):
             return self.objective.result(self.batch(), len(self.indices))
-
-    def tried_loss(self) -> float:
-        """Returns the trial batch's loss, after a backward pass, which refuses some dtypes."""
-        loss = self.result().loss
-        if loss.requires_grad:
-            loss.backward()
-            self.objective.model.zero_grad()
-        return float(loss.detach())
 
     def samples(self, min_size: int = 1) -> list[Indices]:
         """Returns small batches from all over the data, also with rare labels."""
@@ -110,11 +98,13 @@ class TaskProbe:
         chosen = self.batches.sample(size * _MAX_BATCHES)
         return [*np.resize(chosen, (math.ceil(len(chosen) / size), size))]
 
-    def difference(self, of_gradients: bool = False) -> float | None:
+    def difference(
+        self, of_gradients: bool = False, samples: Sequence[Indices] = ()
+    ) -> float | None:
         """Returns by which share the loss or the gradient of a batch in halves differs from that of
         the whole batch. None: the code draws random numbers, or does not take these batches.
         """
-        samples = self.samples(min_size=2)
+        samples = samples or self.samples(min_size=2)
         # Only the evaluation mode turns all kinds of dropout off, but it may have another loss.
         for training in dict.fromkeys((self.training, False)):
             with suppress(Exception), torch.set_grad_enabled(of_gradients):
@@ -150,7 +140,7 @@ class TaskProbe:
                     (result.loss if self.objective.adds_up else result.loss * weight).backward()
         if not torch.is_grad_enabled():
             return torch.tensor(total) / weights
-        gradients = [torch.zeros(p.shape) if p.grad is None else p.grad for p in self._trainable()]
+        gradients = [torch.zeros(p.shape) if p.grad is None else p.grad for p in self.trainable()]
         self.objective.model.zero_grad()
         return torch.cat([one.to_dense().cpu().flatten() for one in gradients]).float() / weights
 
@@ -166,14 +156,15 @@ class TaskProbe:
                 layer.running_var = torch.ones(layer.num_features, device=self.objective.device)
                 layer.running_mean = torch.zeros_like(layer.running_var)
         with temporary_seed(0):  # with a last layer of zeros, all examples would have the same loss
-            for parameter in self._trainable():
+            for parameter in self.trainable():
                 if parameter.ndim > 1 and not parameter.any():
                     parameter.detach().normal_(std=_NOISE)
         with temporary_seed(draw), uncompiled():
             batch = self.batches.take(indices, seeds_items=True)
             return self.objective.result(batch, len(indices))
 
-    def _trainable(self) -> list[nn.Parameter]:
+    def trainable(self) -> list[nn.Parameter]:
+        """Returns the parameters that a training changes."""
         return [one for one in self.objective.model.parameters() if one.requires_grad]
 
 

@@ -25,7 +25,6 @@ from fluffle.base.global_random import temporary_seed
 from fluffle.schemas import Plan, Tensors, UserError
 from fluffle.schemas.tables.training import WeightsTable
 from fluffle.schemas.tensors import DTYPES, is_bounded, spec, spec_mismatch
-from fluffle.worker.engines.torch.contract.resolution import batches_to_try
 from fluffle.worker.engines.torch.data.batches import TorchBatches
 from fluffle.worker.engines.torch.device import selection
 from fluffle.worker.engines.torch.device.error_hints import remedy_for
@@ -109,9 +108,9 @@ def _call_once(task: TorchTask, model: nn.Module, seed: int, device: torch.devic
     here = copy.copy(task)  # another trainer may use the task on a GPU
     move_members(here, device)
     objective = Objective(here, model.eval(), device)
-    plain = TorchBatches(task, "dataset", device, model)
+    batches = TorchBatches(task, "dataset", device, model)
     errors = []
-    for size, batches in batches_to_try(plain, objective):
+    for size in (2, 1):  # examples of different sizes make only batches of one
         try:
             with temporary_seed(seed):
                 batch = batches.take(np.arange(size, dtype=np.int32) % len(batches))

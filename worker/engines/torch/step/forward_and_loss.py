@@ -17,7 +17,6 @@ from fluffle.plugins.registry import explain_plugin_errors
 from fluffle.schemas import UserError
 from fluffle.worker.engines.torch.data.batches import (
     TorchBatch,
-    TorchBatches,
     as_loader_batch,
     given_targets,
 )
@@ -43,6 +42,7 @@ _CLASS_OF = {
     nn.functional.multi_margin_loss: nn.MultiMarginLoss,
     nn.functional.binary_cross_entropy_with_logits: nn.BCEWithLogitsLoss,
     nn.functional.binary_cross_entropy: nn.BCELoss,
+    nn.functional.multilabel_soft_margin_loss: nn.MultiLabelSoftMarginLoss,
     nn.functional.soft_margin_loss: nn.SoftMarginLoss,
 }
 _OUTPUTS_OF: dict[Any, Outputs] = {
@@ -97,12 +97,8 @@ class TaskContract:
     outputs_kind: Outputs | None
     ignored: int
     batch_weight: BatchWeight | None
-    #: Says whether the user's function with this name gets the fitted arguments, or the plain ones.
-    takes_fitted: Callable[[str, Measure, LossInputs, LossInputs], bool] | None = None
-    #: For programs of earlier releases: computes a loss, and finds its divisor.
-    watch: Callable[[Callable[[], torch.Tensor]], Loss] | None = None
-    #: For programs of earlier releases: changes the batches.
-    convert: Callable[[TorchBatches], TorchBatches] | None = None
+    #: Raises: UserError if the user's function with this name needs the fitted arguments.
+    check_arguments: Callable[[str, Measure, LossInputs, LossInputs], None] | None = None
 
 
 class Objective:
@@ -255,13 +251,12 @@ class Objective:
         """Only PyTorch's own losses get adapted shapes and dtypes."""
         if _is_of_pytorch(function):
             return fitted
-        takes_fitted = self.resolved.takes_fitted
-        return fitted if takes_fitted and takes_fitted(name, function, plain, fitted) else plain
+        if self.resolved.check_arguments:
+            self.resolved.check_arguments(name, function, plain, fitted)
+        return plain
 
     def _compute_loss(self, batch: TorchBatch, compute: Callable[[], torch.Tensor]) -> Loss:
         """Raises: UserError if the loss is no tensor, or its divisor is no number."""
-        if self.resolved.watch:
-            return self.resolved.watch(lambda: self._as_number(compute()))
         weight = None
         if callable(self.resolved.batch_weight):  # first, because a step may change its batch
             with explain_plugin_errors("batch_weight failed", self.task):

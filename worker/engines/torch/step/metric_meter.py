@@ -107,7 +107,7 @@ class MetricMeter:
         if kind is None and self._objective.metrics.names - {"auc"}:
             align_outputs(None, *fitted)  # only the AUC needs no threshold
         found = predictions_of(kind, *fitted, self._objective.resolved.ignored)
-        if found.are_classes and (self._objective.takes_classes or self._states_outputs):
+        if found.are_classes and kind:
             return found._replace(are_logits=kind != "class_probabilities")
         return found
 
