@@ -91,7 +91,7 @@ class Site:
 def compare(url, place, task):
     kinds = {
         "one process": {"PYTHONPATH": str(place / "src")},
-        "two processes": {},
+        "two processes": {"policy": "[code]\nsandbox = false"},
         "with the sandbox": {"policy": "[code]\nsandbox = true"},
     }
     with ExitStack() as stack:

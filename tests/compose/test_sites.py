@@ -17,6 +17,7 @@ import fluffle
 from tests.cli import says
 from tests.compose.stack import Stack, free_port
 from tests.docs import example
+from tests.site.policies import write_policy
 from tests.site.table_task import TASK, write_patients
 from tests.site.training_process.harness import SANDBOX, lab, task_with
 
@@ -103,7 +104,7 @@ def test_a_site_is_invited_and_after_a_restart_of_the_broker_trains_over_tls(tmp
         write_study(site, seed=1)
         settings = (site / "site.toml").read_text()
         (site / "site.toml").write_text(settings.replace('task = ""', 'task = "ward.py:Ward"'))
-        (site / "policy.toml").write_text("[statistics]\n")
+        write_policy(site, "[statistics]\n")
 
         # Then the site trains, and answers the organiser
         with joined(site):

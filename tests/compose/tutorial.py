@@ -17,6 +17,7 @@ from pathlib import Path
 from tests.compose.stack import PATIENCE_S, free_port
 from tests.docs import ROOT, example
 from tests.integration.processes import version
+from tests.site.policies import turn_off_sandbox
 from tests.tutorial import Reader
 
 CENTRE = "tests/compose/centre_study.md"
@@ -77,6 +78,7 @@ class ReaderWithDocker(Reader):
         self.types(CENTRE, "openssl")
         for site in SITES:
             self.types(CENTRE, "site init", north=site)
+            turn_off_sandbox(self.folder / "sites" / site)
             join = example(CENTRE, "site join").replace("north", site).split()
             self.sites.append(subprocess.Popen(join, cwd=self.folder, env=self.environment))
         (study,) = {self._waits_for_proposal(site) for site in SITES}

@@ -15,6 +15,7 @@ from fluffle.broker.topology import Topology
 from tests.cli import says
 from tests.integration.processes import Start, Started, version
 from tests.node import Node
+from tests.site.policies import write_policy
 
 #: A training waits while the file "hold" exists.
 TASK = """
@@ -75,7 +76,7 @@ class Federation:
         keys = {"name": name, "broker": url, "federation": self.name, "task": task}
         lines = [f'{key} = "{text}"\n' for key, text in {**keys, "data": "data"}.items()]
         (folder / "site.toml").write_text("".join(lines))
-        (folder / "policy.toml").write_text(policy)
+        write_policy(folder, policy)
         return folder
 
     def lead(self, experiment: str, out: str, *more: str) -> Started:

@@ -12,6 +12,7 @@ import fluffle as fl
 from tests.cli import says
 from tests.integration.processes import Start, wait_until
 from tests.node import Node
+from tests.site.policies import write_policy
 
 pytestmark = [pytest.mark.rabbitmq, pytest.mark.timeout(400), pytest.mark.slow]
 
@@ -76,7 +77,7 @@ def test_a_coin_toss_is_never_better(start: Start, server: Node, tmp_path: Path)
         np.save(folder / name / "rows.npy", own)
         settings = (folder / "site.toml").read_text().replace('data = ""', f'data = "{name}"')
         (folder / "site.toml").write_text(settings.replace('task = ""', 'task = "../coin.py:Coin"'))
-        (folder / "policy.toml").write_text("[evaluation]\n[alone]\n")
+        write_policy(folder, "[evaluation]\n[alone]\n")
     centre = ["--broker", f"amqp://aggregator@{where}", "--password-file", passwords / "aggregator"]
     lead = start("aggregator", file, *centre, "--out", out, "--initial", tmp_path / "first.npz")
     # When each trains, deletes a row, and starts again

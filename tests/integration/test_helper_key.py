@@ -23,6 +23,7 @@ from tests.cli import says
 from tests.integration.processes import PATIENCE_S, Start, verified, wait_until
 from tests.monitor.scraping import asked
 from tests.node import Node
+from tests.site.policies import write_policy
 from tests.site.small_task import TASK
 
 MINE, OTHER = "1" * 64, "2" * 64
@@ -157,9 +158,7 @@ def test_sites_that_sign_are_summed_and_one_of_them_has_a_policy(
     settings = (folder / "site.toml").read_text()
     settings = settings.replace('task = ""', f'task = "{tmp_path / "means.py"}:Means"')
     (folder / "site.toml").write_text(settings.replace('data = ""', f'data = "{tmp_path}"'))
-    (folder / "policy.toml").write_text(
-        f'[steps]\nclip_norm = 1.0\n[helper]\nkey = "{helper_key}"\n'
-    )
+    write_policy(folder, f'[steps]\nclip_norm = 1.0\n[helper]\nkey = "{helper_key}"\n')
     shown = says("site", "check", folder)
     keys = {"lab-1": shown.split("with the key ")[1].split()[0]}
     for name in ("lab-2", "lab-3"):

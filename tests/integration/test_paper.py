@@ -12,6 +12,7 @@ from tests.heart import expected_aucs, table_of, trained, write_study
 from tests.integration.processes import version, wait_until
 from tests.integration.site_actions import approve, sent
 from tests.integration.study_federation import wards  # noqa: F401
+from tests.site.policies import write_policy
 
 pytestmark = [pytest.mark.rabbitmq, pytest.mark.timeout(600), pytest.mark.nightly]
 
@@ -84,7 +85,7 @@ def test_each_site_decides_about_its_role_and_what_it_shares(federation_of_three
     approve("a", study, "--evaluations=2")
     approve("b", study, "--trainings=0")
     approve("c", study)
-    Path("b/policy.toml").write_text("[statistics]\n[evaluation]\n")
+    write_policy("b", "[statistics]\n[evaluation]\n")
     # When a listed site only validates, then rounds go on, and the organiser hears of limits
     keys = '--set=residents=["a", "b"]', "--set=seed=1"
     lead = centre.lead("heart", "out", *keys)
@@ -118,7 +119,7 @@ def test_validators_measure_only_the_final_model_and_its_export_agrees(federatio
     centre.start("evaluator", *centre.place, "--task", "heart.py:Heart", "--stay")
     study = centre.propose("heart")
     for site, more in {"a": (), "b": ("--trainings=0",), "c": ()}.items():
-        Path(site, "policy.toml").write_text(POLICY + "min_per_cell = 1\n")
+        write_policy(site, POLICY + "min_per_cell = 1\n")
         approve(site, study, *more)
     # When the sweep is killed in its final run, then the same command ends it
     sweep = ("sweep", "heart.toml", *centre.place, "--out=s")

@@ -15,6 +15,7 @@ from tests.integration.processes import wait_until
 from tests.integration.releases import RELEASE_0_6, Process, checked_out
 from tests.integration.site_actions import approve, sent
 from tests.integration.study_federation import wards as wards
+from tests.site.policies import write_policy
 
 pytestmark = pytest.mark.timeout(600)
 
@@ -102,7 +103,7 @@ def test_each_policy_decides_and_the_answers_are_stored(wards):
     assert lead.wait() == 0, lead.output
     latex = says("study", "table", "out", *wards.place, "--format=latex")
     assert r"“c”, because the site's policy has no [patient\_table]" in latex
-    Path("c/policy.toml").write_text(opened)
+    write_policy("c", opened)
     says("study", "table", "out", *wards.place, "--again")
     table_of("out")
     withheld = {("a", None), ("a", "pain"), ("b", "ill")}

@@ -13,6 +13,7 @@ from tests.integration.endings import ends
 from tests.integration.processes import wait_until
 from tests.integration.releases import RELEASE_0_6, RELEASE_0_7, Process, checked_out
 from tests.integration.study_federation import wards as wards
+from tests.site.policies import write_policy
 
 pytestmark = [pytest.mark.rabbitmq, pytest.mark.timeout(600)]
 
@@ -127,7 +128,7 @@ def test_a_site_computes_each_answer_once_and_no_run_notices(wards):
     ends(lead)
     assert cost()[0] == processes + 1
     # When the policy closes, then the kept answer stays at the site, and no table is incomplete
-    Path("lab-1/policy.toml").write_text("")
+    write_policy("lab-1")
     Path("out/findings.json").unlink()
     assert loss(table(wards, "--again")) is None
 

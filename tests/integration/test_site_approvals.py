@@ -20,6 +20,7 @@ from tests.integration.processes import Started, wait_until
 from tests.integration.releases import Process, checked_out
 from tests.integration.study_federation import Federation, refusals, status
 from tests.integration.study_federation import wards as wards
+from tests.site.policies import turn_off_sandbox, write_policy
 
 pytestmark = [pytest.mark.rabbitmq, pytest.mark.slow, pytest.mark.timeout(400)]
 
@@ -108,7 +109,7 @@ def test_a_changed_policy_holds_at_once(wards: Federation) -> None:
     lead = wards.lead("new", "out")
     wait_until((folder / "data/has-begun").exists, lead, site)
     # When the policy closes during a training, then neither its update nor statistics leave
-    (folder / "policy.toml").write_text("[tensors]\nmay_leave = []\n")
+    write_policy(folder, "[tensors]\nmay_leave = []\n")
     (folder / "data/hold").unlink()
     wait_until(lambda: "not sent: the policy does not allow" in site.output, lead, site)
     asking = wards.start("statistics", "new.toml", *wards.place)
@@ -118,10 +119,11 @@ def test_a_changed_policy_holds_at_once(wards: Federation) -> None:
     wait_until(lambda: "nothing leaves until the policy is repaired" in site.output, lead, site)
     assert not logged(folder, "sending", "client-update")
     # When it opens again, then the run goes on
-    (folder / "policy.toml").write_text("")
+    write_policy(folder)
     assert lead.wait() == 0
     told = [entry.get("policy") for entry in logged(folder, "policy")]
-    assert told == [{"statistics": {}}, {"tensors": {"may_leave": []}}, None, {}]
+    plain = {"code": {"sandbox": False}}
+    assert told == [plain | {"statistics": {}}, plain | {"tensors": {"may_leave": []}}, None, plain]
 
 
 def test_a_changed_policy_holds_for_an_update_that_waits(wards: Federation) -> None:
@@ -134,7 +136,7 @@ def test_a_changed_policy_holds_for_an_update_that_waits(wards: Federation) -> N
     wards.node.ctl("delete_queue", Topology(wards.name).updates.name)
     (folder / "data/hold").unlink()
     wait_until(lambda: logged(folder, "sending", "client-update"), site)
-    (folder / "policy.toml").write_text("[tensors]\nmay_leave = []\n")
+    write_policy(folder, "[tensors]\nmay_leave = []\n")
     wait_until(lambda: logged(folder, "withheld", "client-update"), site)
     assert (len(logged(folder, "recalled")), logged(folder, "confirmed")) == (1, [])
 
@@ -225,8 +227,7 @@ def test_one_site_serves_two_runs_at_once(wards: Federation, by: str) -> None:
             assert done.returncode == 0, done.stderr
         assert "statistics: none" in says("site", "init", "lab-1.invitation.json", folder)
         if one is wards:
-            policy = folder / "policy.toml"  # this task writes into its data
-            policy.write_text(policy.read_text().replace("sandbox = true", "sandbox = false"))
+            turn_off_sandbox(folder)  # this task writes into its data
             site = wards.start("site", "join", folder, "--stay")
     leads = []
     for one, name in ((wards, "old"), (second, "new")):

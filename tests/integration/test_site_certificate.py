@@ -22,6 +22,7 @@ from tests.integration.processes import (
     wait_until,
 )
 from tests.node import Node
+from tests.site.policies import write_policy
 from tests.site.small_task import TASK
 
 pytestmark = [pytest.mark.rabbitmq, pytest.mark.timeout(400), pytest.mark.nightly]
@@ -31,7 +32,7 @@ def settings(folder: Path, task: str, data: Path) -> None:
     text = (folder / "site.toml").read_text()
     text = text.replace('task = ""', f'task = "{task}"').replace('data = ""', f'data = "{data}"')
     (folder / "site.toml").write_text(text)
-    (folder / "policy.toml").write_text("[traffic]\nupdates_an_hour = 100000\n")
+    write_policy(folder, "[traffic]\nupdates_an_hour = 100000\n")
 
 
 def test_a_site_with_a_key_of_its_own_joins_a_run_that_goes_on(

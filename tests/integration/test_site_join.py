@@ -16,6 +16,7 @@ from tests.cli import says
 from tests.integration.invited_experiment import EXPERIMENT
 from tests.integration.processes import Start, verified
 from tests.node import Node
+from tests.site.policies import write_policy
 from tests.site.small_task import TASK
 
 pytestmark = [pytest.mark.rabbitmq, pytest.mark.slow, pytest.mark.timeout(400)]
@@ -47,8 +48,9 @@ def test_a_site_joins_by_its_invitation_and_its_log_has_what_left(
     settings = settings.replace('task = ""', f'task = "{tmp_path / "means.py"}:Means"')
     settings = settings.replace('data = ""', f'data = "{tmp_path}"')
     (folder / "site.toml").write_text(settings)
-    (folder / "policy.toml").write_text(
-        "[steps]\nclip_norm = 1.0\n[traffic]\nupdates_an_hour = 1000\nbytes_a_second = 100000000\n"
+    write_policy(
+        folder,
+        "[steps]\nclip_norm = 1.0\n[traffic]\nupdates_an_hour = 1000\nbytes_a_second = 100000000\n",
     )
     # And joins
     lead = start(

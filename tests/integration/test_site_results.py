@@ -15,6 +15,7 @@ from fluffle.site import audit_log
 from tests.cli import says
 from tests.integration.processes import Start, verified, wait_until
 from tests.node import Node
+from tests.site.policies import write_policy
 from tests.site.table_task import TASK, write_patients
 
 pytestmark = [pytest.mark.rabbitmq, pytest.mark.timeout(400), pytest.mark.nightly]
@@ -71,7 +72,7 @@ def test_the_wrong_unit_shows_before_and_during_a_run_and_each_site_keeps_the_mo
         settings = (folder / "site.toml").read_text()
         settings = settings.replace('task = ""', 'task = "../ward.py:Ward"')
         (folder / "site.toml").write_text(settings.replace('data = ""', 'data = "data"'))
-        (folder / "policy.toml").write_text(policy)
+        write_policy(folder, policy)
     too_early = start("statistics", file, *centre, "--wait", 0)
     assert too_early.wait() == 2
     assert "No site has sent statistics. north: no answer within 0 s" in too_early.output

@@ -14,9 +14,9 @@ from fluffle.broker.embedded import EmbeddedBroker
 from fluffle.schemas import Experiment, GlobalModel, Plan, RunStamp
 from fluffle.schemas.wire.headers import TAKES_SITE_METRICS
 from fluffle.site.gate.gate import Gate
-from fluffle.site.policy.rules import SitePolicy
 from fluffle.site.service.service import SiteService
 from fluffle.worker.tasks import registry as tasks
+from tests.site.policies import policy_of
 
 TASK = """
 import numpy as np
@@ -89,7 +89,7 @@ def serve(site: Path, policy: dict[str, Any], task: str = "Risk") -> list[Envelo
         leader.publish_model(Envelope.of(model, {TAKES_SITE_METRICS: 1}))
 
     publish(0)
-    gate = Gate(broker.worker("lab", 0), SitePolicy.model_validate(policy))
+    gate = Gate(broker.worker("lab", 0), policy_of(policy))
     SiteService(gate, "lab", models_folder=site, on_turn=lambda _: publish(VERSIONS)).run()
     sent = [delivery.envelope for delivery in iter(lambda: leader.receive(0), None)]
     # How often the site says that it is at work depends on the machine's speed.

@@ -20,6 +20,7 @@ from fluffle.site.studies.store import StudyStore
 from fluffle.site.studies.task_choice import TaskChoice
 from fluffle.worker.tasks import registry
 from tests.cli import says
+from tests.site.policies import write_policy
 from tests.site.small_task import TASK
 
 #: The task writes down what it is like in its own process.
@@ -80,7 +81,7 @@ def tasks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[TaskChoic
     for name in ("centre", "site", "data", "other"):
         Path(name).mkdir()
     Path("site/site.toml").write_text('name = "lab-1"\nbroker = "amqp://localhost"\n')
-    Path("site/policy.toml").touch()
+    write_policy("site")
     registry.set_local_task()
     choice = TaskChoice(SitePolicy, StudyStore(Path("site")))
     yield choice

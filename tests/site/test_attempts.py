@@ -13,10 +13,10 @@ import pytest
 from fluffle.aggregator.coordinator.version_attempts import ASK_AGAIN
 from fluffle.schemas.study.proposals import BUDGET_SPENT
 from fluffle.site.gate.gate import Gate
-from fluffle.site.policy.rules import SitePolicy
 from fluffle.site.service.service import SiteService
 from fluffle.worker.tasks import registry
 from tests.aggregator.scripted_sites import SiteFederation
+from tests.site.policies import policy_of
 
 pytestmark = pytest.mark.slow
 
@@ -45,7 +45,7 @@ class Site:
     """A real site in a thread."""
 
     def __init__(self, federation: SiteFederation, name: str, policy: Any = POLICY) -> None:
-        self.gate = Gate(federation.broker.worker(name, 0), SitePolicy.model_validate(policy))
+        self.gate = Gate(federation.broker.worker(name, 0), policy_of(policy))
         self._models: queue.Queue[Any] = queue.Queue()
         self._answers: queue.Queue[Any] = queue.Queue()
         self._service = SiteService(

@@ -33,18 +33,20 @@ from fluffle.site.setup.invitation import Invitation
 from fluffle.site.setup.process_lock import hold_site_lock
 from fluffle.worker.tasks import registry as tasks
 from tests.cli import says
+from tests.site.policies import turn_off_sandbox, write_policy
 from tests.site.small_task import TASK
 
 
 @pytest.fixture
 def folder(tmp_path: Path) -> Iterator[Path]:
-    """A site that was invited, has a task and data, and a policy as it came."""
+    """A site that was invited, has a task and data, and a policy without limits."""
     says(
         *("site", "invite", "lab-1", tmp_path / "passwords", "--out", tmp_path / "lab-1.json"),
         *("--broker", "amqps://broker.example.org/%2F"),
     )
     folder = tmp_path / "site"
     says("site", "init", tmp_path / "lab-1.json", folder)
+    turn_off_sandbox(folder)
     data = tmp_path / "data"
     data.mkdir()
     import numpy as np
@@ -149,16 +151,16 @@ def test_a_dry_run_shows_what_would_be_sent_and_sends_nothing(folder: Path) -> N
     assert not (folder / "audit.jsonl").exists()
     # And, if its policy shares them, the metrics of its held-out examples
     assert "held-out" not in shown.partition("and these numbers")[2]
-    (folder / "policy.toml").write_text("[evaluation]\nmin_examples = 0\n")
+    write_policy(folder, "[evaluation]\nmin_examples = 0\n")
     assert "and on the held-out examples: loss" in says("site", "check", "--offline", folder)
     # When its policy lists another task
-    (folder / "policy.toml").write_text(f'[tasks]\nsha256 = ["{"0" * 64}"]\n')
+    write_policy(folder, f'[tasks]\nsha256 = ["{"0" * 64}"]\n')
     with pytest.raises(UserError, match="does not list the hash of the task file"):
         CliRunner().invoke(app, ["site", "check", str(folder)], catch_exceptions=False)
     with pytest.raises(UserError, match="does not list the hash of the task file"):
         CliRunner().invoke(app, ["site", "join", str(folder)], catch_exceptions=False)
     # Or lets no tensor leave
-    (folder / "policy.toml").write_text('[tensors]\nmay_leave = ["trainable/other"]\n')
+    write_policy(folder, '[tensors]\nmay_leave = ["trainable/other"]\n')
     with pytest.raises(UserError, match="this site would send nothing: the policy does not allow"):
         CliRunner().invoke(app, ["site", "check", str(folder)], catch_exceptions=False)
 
@@ -313,7 +315,7 @@ def test_a_service_keeps_a_site_running_and_cannot_change_its_data(
         }
         assert f'ReadWritePaths="{folder}"' in lines
         # And its command starts this site, which still lacks a task: a new start would not help
-        (folder / "policy.toml").write_text("[studies]\nproposals = false\n")
+        write_policy(folder, "[studies]\nproposals = false\n")
         (command,) = (line.removeprefix("ExecStart=") for line in lines if "ExecStart=" in line)
         done = subprocess.run(shlex.split(command), cwd=folder, capture_output=True, text=True)
         assert done.returncode == 2

@@ -15,6 +15,7 @@ from fluffle.site.studies.store import StudyStore
 from tests.cli import says
 from tests.integration.processes import Started
 from tests.integration.three_sites import TASKS, TRAINING
+from tests.site.policies import write_policy
 
 NOISE = {"clip_norm": 1.0, "noise_std": 1.0}
 STEPS = [{"kind": "clip", "norm": 1.0}, {"kind": "noise", "std": 1.0}]
@@ -79,7 +80,7 @@ def test_the_review_and_the_check_show_the_variate(code: Path) -> None:
     site = code / "site-1"
     site.mkdir()
     (site / "site.toml").write_text('name = "site-1"\nbroker = "amqp://localhost"\n')
-    (site / "policy.toml").touch()
+    write_policy(site)
     study = study_of(experiment(), code, "Why")
     StudyStore(site).keep(study)
     assert "control variate leaves" in says("site", "studies", site, study.sha256)

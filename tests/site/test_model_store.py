@@ -11,8 +11,8 @@ import pytest
 from fluffle.broker import Envelope
 from fluffle.schemas import ClientUpdate
 from fluffle.site.gate.gate import Gate
-from fluffle.site.policy.rules import SitePolicy
 from fluffle.site.service.service import SiteService
+from tests.site.policies import policy_of
 from tests.site.scripted_leader import WEIGHTS, Scripted, experiment, site
 
 pytestmark = [pytest.mark.tensorflow, pytest.mark.nightly]
@@ -36,7 +36,7 @@ def test_the_stored_model_has_the_sites_own_layers_and_the_accuracy_of_its_repor
             1, final=True, experiment=personal, tensors={"trainable/dense/kernel": kernel}
         )
 
-    gate = Gate(federation.port, SitePolicy.model_validate({"evaluation": {}}))
+    gate = Gate(federation.port, policy_of({"evaluation": {}}))
     service = SiteService(gate, "lab-3", models_folder=site / "models", on_turn=end_the_run)
     federation.publish(
         0, experiment=personal, tensors={"trainable/dense/kernel": WEIGHTS["trainable/0"]}

@@ -24,6 +24,7 @@ from tests.integration.processes import wait_until
 from tests.scans import IMAGE, MASK, PATIENT, write_site
 from tests.site.column_study import CODE, HEAT, ILL, MAPPING, SEX, proposed
 from tests.site.page_driver import Person
+from tests.site.policies import write_policy
 from tests.site.proposals import tasks as tasks
 
 MARKUP = "<img src=x onerror=document.title=1>"
@@ -224,7 +225,7 @@ def test_the_buttons_belong_to_the_chosen_study(page, ada):
     ada.sees("It is withdrawn")
     assert decisions()[1:] == [(first, "withdrawn", "Bo")]
     # If the study on the screen disappears, no other takes its place
-    Path("site/policy.toml").write_text("")
+    write_policy("site")
     ada.clicks("Another.")
     ada.sees("Reject…")
     shutil.rmtree(Path("site/studies", other.sha256))
@@ -281,8 +282,9 @@ def test_a_link_from_before_the_start_opens_nothing(tasks, request):
 
 def test_the_report_has_the_budget_control_variates_and_damage(tasks):
     study = proposed().sha256
-    Path("site/policy.toml").write_text(
-        "steps = { clip_norm = 1.0, noise_std = 9.0 }\nprivacy = { epsilon = 8.0, delta = 1e-5 }"
+    write_policy(
+        "site",
+        "steps = { clip_norm = 1.0, noise_std = 9.0 }\nprivacy = { epsilon = 8.0, delta = 1e-5 }",
     )
     file = Path("site/audit.jsonl")
     with closing(AuditLog(file)) as log:

@@ -213,7 +213,7 @@ def test_a_new_log_renews_neither_the_run_nor_the_budget_of_the_site(tmp_path):
             file.unlink()
         one.start()
     assert site.gate.rho == site.report().rho == 0.5
-    assert Federation(tmp_path / "a", OF_SITE, "other").gate.rho == 0
+    assert Federation(tmp_path / "a", OF_SITE, "other").gate.rho == 0.5
     assert patients.train("run", private(trainings=1)) is None
 
 

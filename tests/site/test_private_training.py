@@ -4,6 +4,7 @@ import numpy as np
 import pytest
 
 from fluffle.schemas import ClientUpdate
+from tests.site.policies import write_policy
 from tests.site.proposals import refusal
 from tests.site.scripted_leader import Scripted, experiment, site  # noqa: F401
 from tests.worker.private_tasks import new_journal  # noqa: F401
@@ -43,6 +44,6 @@ def test_a_check_fails_if_all_tried_patients_fail(site):  # noqa: F811
         'name = "lab-3"\nbroker = "amqp://localhost"\n'
         f'task = "{site}/site_task.py:Site"\ndata = "{site}/data.npz"\n'
     )
-    (site / "policy.toml").write_text('[dp_sgd]\nepsilon = 5.0\nunit = "row"\n')
+    write_policy(site, '[dp_sgd]\nepsilon = 5.0\nunit = "row"\n')
     assert "each tried example fails" in refusal("site", "check", str(site), "--offline")
     assert np.isfinite(first_update()).all()  # in a run, the organiser would see a failure

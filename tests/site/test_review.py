@@ -14,6 +14,7 @@ from tests.cli import says
 from tests.docs import ROOT
 from tests.site.changed_proposals import CLIP, changed
 from tests.site.column_study import MAPPING, proposed
+from tests.site.policies import write_policy
 from tests.site.proposals import refusal
 from tests.site.proposals import tasks as tasks
 
@@ -39,7 +40,7 @@ def test_the_weakest_protection_is_shown(key, variation, expected):
 @pytest.mark.parametrize(("asked", "role"), [(30, "trains"), (0, "only validates")])
 def test_a_study_with_folds_is_read_approved_like_the_last_and_checked(tasks, asked, role):
     earlier = proposed(CODE)
-    Path("site/policy.toml").write_text("evaluation = { intervals = true }")
+    write_policy("site", "evaluation = { intervals = true }")
     Path("own.toml").write_text(MAPPING)
     says("site", "approve", "site", earlier.sha256, "--data=export.csv", "--mapping=own.toml")
     Path("own.toml").unlink()

@@ -19,11 +19,11 @@ from fluffle.schemas import ClientUpdate, Plan
 from fluffle.schemas.study.statistics import ColumnStatistics, Statistics
 from fluffle.site.gate.gate import Gate
 from fluffle.site.measurements.data_statistics import statistics_of
-from fluffle.site.policy.rules import SitePolicy
 from fluffle.site.service.service import SiteService
 from fluffle.site.training_process.raw_columns import read_columns
 from fluffle.worker.tasks import registry
 from tests.results.table_run import TASK
+from tests.site.policies import policy_of
 from tests.site.scripted_leader import Scripted, experiment
 from tests.worker.files.patient_table import ALL, INPUTS, by_pandas, patients
 
@@ -43,7 +43,7 @@ def told(
 ) -> Statistics:
     use(folder, frame, arguments)
     plan = Plan.of(RUN, "delta")
-    allowed = SitePolicy.model_validate({"statistics": policy}).statistics
+    allowed = policy_of({"statistics": policy}).statistics
     answer = statistics_of(read_columns(plan), "r", allowed, b"secret")
     return Statistics.model_validate_json(answer.body())
 
@@ -58,7 +58,7 @@ def serve(folder: Path) -> list[object]:
         answers.append(answer)
         federation.publish(1, final=True, experiment=RUN, tensors=weights)
 
-    gate = Gate(federation.port, SitePolicy())
+    gate = Gate(federation.port, policy_of({}))
     service = SiteService(gate, "lab-3", models_folder=folder, on_turn=end_the_run)
     federation.publish(0, experiment=RUN, tensors=weights)
     service.run()

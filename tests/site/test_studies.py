@@ -47,6 +47,7 @@ from fluffle.worker.tasks.task_hash_check import OtherTask
 from tests.cli import says
 from tests.integration.processes import wait_until
 from tests.site.gate_harness import Inbox, Outbox
+from tests.site.policies import policy_of, write_policy
 from tests.site.proposals import TASK, approve, experiment, proposed, refusal, run_of
 from tests.site.proposals import tasks as tasks
 
@@ -57,7 +58,7 @@ participation = { residents = ["lab-1"] }
 
 
 def reply(tasks: TaskChoice, plan: Plan, request: Any) -> Any:
-    with closing(TaskProxy(tasks.choose(plan).source, Launcher(), SitePolicy)) as task:
+    with closing(TaskProxy(tasks.choose(plan).source, Launcher(), partial(policy_of, {}))) as task:
         return task.ask(tasks.own_plan(plan), request)
 
 
@@ -263,7 +264,7 @@ def test_the_policys_list_of_tasks_holds_for_studies_and_for_edited_files(
     tasks: TaskChoice,
 ) -> None:
     study = proposed()
-    Path("site/policy.toml").write_text(f'[tasks]\nsha256 = ["{"0" * 64}"]\n')
+    write_policy("site", f'[tasks]\nsha256 = ["{"0" * 64}"]\n')
     said = refusal("site", "approve", "site", study.sha256, "--data", "data")
     assert "the policy does not list the hash" in said
     Path("site/means.py").write_text(TASK)
@@ -461,7 +462,7 @@ def test_the_task_has_the_seed_of_the_policy_or_the_proposal_or_the_run(
     studies.keep(study, seed=received.seed)
     if of_proposal is not None:
         studies.keep(study, seed=99)  # a later proposal changes nothing
-    Path("site/policy.toml").write_text(f"[data]\nseed = {of_policy}" if of_policy else "")
+    write_policy("site", f"[data]\nseed = {of_policy}" if of_policy else "")
     approve(study)
     plan = run_of(study).model_copy(update={"seed": 7})
     choice = TaskChoice(partial(SitePolicy.read, Path("site/policy.toml")), studies)

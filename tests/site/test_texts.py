@@ -31,6 +31,7 @@ from fluffle.worker.services.model_receiver import report_bad_model
 from fluffle.worker.tasks import registry
 from tests.docs import ROOT
 from tests.integration.processes import wait_until
+from tests.site.policies import write_policy
 from tests.stored.commands import fluffle
 
 RUN = RunStamp(run_id="run", run_started=1, epoch=1)
@@ -52,7 +53,7 @@ class Site:
         self.folder, self.table = place / "site", place / "table.csv"
         self.folder.mkdir(parents=True)
         (self.folder / "site.toml").write_text('name = "lab"\nbroker = "amqp://localhost"\n')
-        (self.folder / "policy.toml").write_text(policy)
+        write_policy(self.folder, policy)
         self.table.write_text(ROWS)
         self.experiment = Experiment(
             task={"name": "logistic.py:Logistic", "clients": 0, "columns": COLUMNS},

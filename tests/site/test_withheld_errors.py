@@ -16,7 +16,6 @@ from fluffle.schemas.study.proposals import ReleasedError, Retraction
 from fluffle.site.audit_log import AuditLog
 from fluffle.site.gate.gate import Gate
 from fluffle.site.policy.reloading import PolicyFile
-from fluffle.site.policy.rules import SitePolicy
 from fluffle.site.service.error_sender import ErrorSender
 from fluffle.site.service.service import SiteService
 from fluffle.site.studies.store import StudyStore
@@ -24,6 +23,7 @@ from fluffle.site.studies.withheld_errors import MAX_KEPT, WithheldErrors
 from tests.cli import says
 from tests.integration.processes import wait_until
 from tests.site.gate_harness import Inbox, Outbox
+from tests.site.policies import policy_of, write_policy
 from tests.site.proposals import approve, proposed, refusal, run_of
 from tests.site.proposals import tasks as tasks
 from tests.site.small_task import TASK
@@ -52,7 +52,7 @@ def test_a_running_site_keeps_each_failure_and_sends_only_the_released_one():
     leader.lead(1)
     letters = Inbox(Retraction(study=study.sha256, sent_at=1.0))  # the approval still holds
     log = AuditLog(Path("site/audit.jsonl"))
-    policy = SitePolicy.model_validate({"evaluation": {}})
+    policy = policy_of({"evaluation": {}})
     gate = Gate(broker.worker("lab-1", 0), policy, log, letterbox=letters)
     service = SiteService(gate, "lab-1", stay=True, studies=studies)
 
@@ -111,7 +111,7 @@ def test_a_release_outlasts_newer_errors_waits_for_the_policy_and_leaves_once():
     assert "no error with this id" in refusal(*release)
     letters = Outbox()
     for policy, sent in (("traffic.bytes_a_day = 100", 0), ("", 1), ("", 1)):  # three starts
-        Path("site/policy.toml").write_text(policy)
+        write_policy("site", policy)
         file = PolicyFile(Path("site/policy.toml"), lambda policy: None)
         with closing(AuditLog(Path("site/audit.jsonl"))) as log:
             gate = Gate(EmbeddedBroker().worker("lab-1", 0), file, log, letterbox=letters)

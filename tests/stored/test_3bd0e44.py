@@ -11,6 +11,7 @@ import numpy as np
 import pytest
 
 import fluffle as fl
+from tests.site.policies import turn_off_sandbox
 from tests.stored.checks import KEYS, digest_of
 from tests.stored.commands import ask, asked, fluffle, versions
 from tests.stored.release_3bd0e44 import EXPECTED, check_continues_apart
@@ -99,6 +100,7 @@ def test_a_keras_model_is_built_with_and_without_its_data(runs: Path, tmp_path: 
 @pytest.mark.slow
 @pytest.mark.usefixtures("runs")
 def test_sites_keep_their_keys_and_their_logs() -> None:
+    turn_off_sandbox("sites/north")
     code, out, err = fluffle(
         "site", "check", "--offline", "sites/north", "--experiment", "sites.toml"
     )

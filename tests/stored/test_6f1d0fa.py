@@ -12,6 +12,7 @@ import numpy as np
 import pytest
 
 import fluffle as fl
+from tests.site.policies import turn_off_sandbox
 from tests.stored.commands import HERE, ask, asked, fluffle, unpack, versions
 
 EXPECTED: dict[str, Any] = json.loads((HERE / "6f1d0fa" / "expected.json").read_text())
@@ -73,6 +74,7 @@ def test_sites_keep_their_keys_and_their_logs(
     stored: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(stored)  # a site's file names its data from there
+    turn_off_sandbox("sites/north")
     code, out, err = fluffle("site", "check", "--offline", "sites/north")
     assert [code, *re.findall(r"\b[0-9a-f]{64}\b", out + err)] == EXPECTED["site check"]
     for name in ("north", "south"):

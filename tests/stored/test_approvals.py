@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from tests.site.training_process.harness import need_sandbox
 from tests.stored.commands import HERE, asked, fluffle, unpack
 
 pytestmark = pytest.mark.slow
@@ -11,6 +12,8 @@ pytestmark = pytest.mark.slow
 
 @pytest.mark.parametrize("release", ["5e5d2ac1", "a3a11c07", "701c6068"])
 def test_a_stored_approval_trains(release, tmp_path, monkeypatch):
+    """These policies have no [code], so the approved studies now run in the sandbox."""
+    need_sandbox()
     for archive in HERE.glob(f"{release}/*.tar.gz"):
         unpack(str(archive), tmp_path)
     monkeypatch.chdir(tmp_path)

@@ -60,6 +60,7 @@ def invite(
     certificate: Use a certificate instead of a password. The site creates the key and keeps it.
     out: Default: NAME.invitation.json.
     policy: A policy file for the invitation. The site starts with this policy and may change it.
+        It cannot turn the sandbox off.
     ca: The CA certificate of the broker (PEM). If --tls-ca is not set, this certificate also
     verifies the management API.
     redraw: Create a new password for the site.
@@ -108,7 +109,13 @@ def invite(
     else:
         broker.print_site(passwords, name, federation, vhost, rights[name], redraw)
     named = parts._replace(netloc=f"{name}@{parts.netloc}").geturl()
-    Invitation(name, named, federation, words[name], authority, begin, certificate).write(file)
+    invitation = Invitation(name, named, federation, words[name], authority, begin, certificate)
+    invitation.write(file)
+    if invitation.suggests_no_sandbox:
+        _log.warning(
+            f"{name} will not take over sandbox = false from {policy}. Only the site can turn its "
+            f"sandbox off, in its own {POLICY}."
+        )
     if redraw and passwords is not None:
         typer.echo(
             f"{name} has a new password, which {file} contains. Send it over a secure channel. The "
@@ -140,7 +147,6 @@ def init(
     from fluffle.site.policy.rules import SitePolicy
     from fluffle.site.setup.service_files import WRITERS, data_in
     from fluffle.site.studies.privacy_text import NEW_ACCOUNT
-    from fluffle.site.training_process.sandbox import IN_CONTAINER, why_unavailable
 
     data = data_in(service) if service else ""
     invited = Invitation.read(invitation)
@@ -153,18 +159,20 @@ def init(
         typer.echo(
             f"{invited.name} now also takes part in the federation {invited.federation}, with the "
             "studies that it approves there. A running site needs no restart. The site keeps its "
-            "password and its policy. The budget of [dp_sgd] is for all federations together, and "
-            "the other budgets are for each of them."
+            "password and its policy. The privacy budgets are for all federations together, and "
+            "the limits of [traffic] are for each of them."
         )
-        _say_what_leaves(folder)
+        _say_what_leaves(site)
         return
-    obstacle = IN_CONTAINER if data else why_unavailable()
-    site = SiteFolder.make(folder, invited, data, sandbox=not obstacle)
-    _say_what_leaves(folder)
+    site = SiteFolder.make(folder, invited, data)
+    _say_what_leaves(site, in_new_container=bool(data))
+    if invited.suggests_no_sandbox:
+        typer.echo(
+            "The invitation suggests sandbox = false, but the sandbox stays on until you turn it "
+            f"off in {folder / POLICY}."
+        )
     if SitePolicy.read(folder / POLICY).dp_sgd:
         typer.echo(NEW_ACCOUNT)
-    if obstacle:
-        typer.echo(f"{obstacle} The policy's key for the sandbox is sandbox in [code].")
     if invited.certificate:
         _ask(site)
     if data:  # these paths exist in the container, not on this machine
@@ -186,16 +194,18 @@ def init(
         typer.echo(WRITERS[service](site))
 
 
-def _say_what_leaves(folder: Path) -> None:
+def _say_what_leaves(site: SiteFolder, in_new_container: bool = False) -> None:
     from fluffle.site.policy.description import describe_isolation, disclosure_lines
     from fluffle.site.policy.rules import SitePolicy
     from fluffle.site.studies.review import escape_unprintable
+    from fluffle.site.training_process.sandbox_check import sandbox_obstacle
 
-    policy = SitePolicy.read(folder / POLICY)
-    typer.echo(f"{folder / POLICY} lets this leave the site:")
+    policy = SitePolicy.read(site.folder / POLICY)
+    typer.echo(f"{site.folder / POLICY} lets this leave the site:")
     for line in disclosure_lines(policy):
         typer.echo(f"  {escape_unprintable(line)}")
-    typer.echo(describe_isolation(policy.code.sandbox))
+    obstacle = sandbox_obstacle(site, policy, in_new_container)
+    typer.echo(obstacle or describe_isolation(policy.code.sandbox))
 
 
 @app.command(cls=options.Command)
@@ -301,18 +311,21 @@ def check(
     """
     from fluffle.site.policy.rules import SitePolicy
     from fluffle.site.setup.connection_check import ConnectionCheck
+    from fluffle.site.training_process.sandbox_check import sandbox_obstacle
 
     if connection and (offline or experiment or study or federation):
         raise UserError("--connection tries only the connection. Remove the other options.")
     site = SiteFolder.read(folder)
     policy = SitePolicy.read(folder / POLICY)
     limit = policy.traffic.bytes_a_second
+    obstacle = sandbox_obstacle(site, policy)
     if connection:
-        _warn_if_no_sandbox(site, policy)
+        if obstacle:
+            _log.warning(obstacle)
         ConnectionCheck(site, limit).run(typer.echo)
         return
-    if not (site.task or study):  # otherwise the training tries the sandbox
-        _warn_if_no_sandbox(site, policy)
+    if obstacle:
+        raise UserError(obstacle)
     trial = _train_once(site.placed(), policy, experiment, study, federation)
     typer.echo("\n".join(trial.lines))
     if offline:
@@ -321,16 +334,6 @@ def check(
         ConnectionCheck(site, limit, trial.model_bytes, trial.update_bytes).run(typer.echo)
     except UserError as error:  # sites check their data before a broker exists
         _log.warning(f"The training works, but {error}")
-
-
-def _warn_if_no_sandbox(site: SiteFolder, policy: SitePolicy) -> None:
-    """With a launcher, only a training shows what the other machine allows."""
-    from fluffle.site.training_process.launch_settings import launches_of
-    from fluffle.site.training_process.sandbox import why_unavailable
-
-    is_here = policy.code.sandbox and not site.launcher
-    if is_here and (why := why_unavailable(launches_of(site).libraries)):
-        _log.warning(f"No study can run here, because the policy has sandbox = true. {why}")
 
 
 def _train_once(
@@ -392,6 +395,7 @@ def join(
             _join(replace(site, task="", data=""), only, stay, metrics, parent)
         return
     site = site.placed()
+    site.shut_out_others()
     with hold_site_lock(site):
         if stay and site.data:
             _check_data(site)
@@ -471,6 +475,7 @@ def _join(
     from fluffle.site.studies.privacy_text import NEW_ACCOUNT
     from fluffle.site.studies.store import StudyStore
     from fluffle.site.training_process.launch_settings import launches_of
+    from fluffle.site.training_process.sandbox_check import sandbox_obstacle
     from fluffle.worker.services.client_state_store import STATES
 
     records = joined.records(federation)
@@ -497,7 +502,8 @@ def _join(
         _log.info(
             f"in the federation {federation}, this site trains only the studies that it approves"
         )
-        _warn_if_no_sandbox(joined, policy)
+        if obstacle := sandbox_obstacle(joined, policy):
+            _log.warning(obstacle)
     elif objection := policy.objection_to_task(joined.task_sha256()):
         raise UserError(objection)
     audit = AuditLog(records / AUDIT)

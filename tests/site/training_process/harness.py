@@ -30,8 +30,8 @@ from fluffle.site.training_process.sandbox import why_unavailable
 from tests.cli import says
 from tests.left_out import Lack
 from tests.site.gate_harness import Outbox
+from tests.site.policies import SANDBOX, write_policy
 
-SANDBOX = "[code]\nsandbox = true\n"
 _TASK = """
 import os, signal, socket, subprocess, sys, time
 from pathlib import Path
@@ -96,7 +96,7 @@ class Lab:
             need_sandbox()
         settings = f'name = "lab"\nbroker = "amqp://localhost"\nlauncher = """{launcher} """\n'
         (self.folder / "site.toml").write_text(settings)
-        (self.folder / "policy.toml").write_text(policy)
+        write_policy(self.folder, policy)
         tables["task"] = {"name": "ward.py:Ward", "clients": 0, **(task or {})}
         tables["participation"] = {"residents": ["lab"], "identity": "none"}
         plan = Plan.of(Experiment.model_validate(tables), "delta")

@@ -15,6 +15,7 @@ import pytest
 
 from tests.cli import says
 from tests.integration.processes import wait_until
+from tests.site.policies import write_policy
 from tests.site.training_process.harness import SANDBOX, is_alive, task_with
 
 pytestmark = pytest.mark.slow
@@ -114,11 +115,11 @@ def test_the_time_limit_ends_a_training(lab):
     lab.start()
     assert lab.trains(0)
     (child,) = lab.children()
-    (lab.folder / "policy.toml").write_text("[code]\ntime_limit_s = 0.5")
+    write_policy(lab.folder, "[code]\ntime_limit_s = 0.5")
     wait_until(lambda: lab.gate.policy.code.time_limit_s)
     assert "time limit" in lab.answer(1).reason
     assert not is_alive(child)
-    (lab.folder / "policy.toml").write_text("")
+    write_policy(lab.folder)
     wait_until(lambda: not lab.gate.policy.code.time_limit_s)
     assert lab.trains(2)
 

@@ -11,6 +11,7 @@ import pytest
 
 from tests.cli import says
 from tests.integration.processes import wait_until
+from tests.site.policies import write_policy
 from tests.site.proposals import refusal
 from tests.site.training_process.harness import SANDBOX, need_sandbox, task_with
 
@@ -73,7 +74,7 @@ def test_a_study_reaches_only_its_data_and_its_scratch_folder(lab, monkeypatch, 
         lab.start()
         # Without the sandbox, every attempt succeeds
         assert {*lab.answer(0).metrics.values()} == {1}
-        (lab.folder / "policy.toml").write_text(SANDBOX)
+        write_policy(lab.folder, SANDBOX)
         wait_until(lambda: lab.gate.policy.code.sandbox)
         metrics = lab.answer(1).metrics
     assert [name for name, works in metrics.items() if works] == ["read_data", "scratch"]
@@ -109,7 +110,7 @@ def test_code_never_runs_without_a_sandbox_that_was_promised(lab, monkeypatch):
     (lab.data / "bwrap").write_text("#!/bin/sh\necho 'bwrap: setting up uid map' >&2; exit 1")
     (lab.data / "bwrap").chmod(0o755)
     assert "refuses the sandbox (bwrap: setting up uid map)" in refusal(*check)
-    (lab.folder / "policy.toml").write_text("")
+    write_policy(lab.folder)
     assert "approve the study again" in refusal(*check)
     assert not Path("has-run").exists()
 
@@ -160,5 +161,5 @@ def test_an_error_of_access_explains_the_sandbox(lab):
 @pytest.mark.parametrize("key", ["launcher", "python"])
 def test_a_policy_from_the_organiser_cannot_name_a_command(lab, key):
     lab.approve(task_with())
-    (lab.folder / "policy.toml").write_text(f"[code]\n{key} = 'sh'")
+    write_policy(lab.folder, f"[code]\n{key} = 'sh'")
     assert f"code.{key}" in refusal("site", "check", lab.folder, "--offline")

@@ -100,7 +100,7 @@ class Gate:
     ) -> None:
         """signing_key: the site's key for secure aggregation.
         letterbox: without it, the site receives and sends no letters.
-        others: the site's other federations, which share the budget of [dp_sgd].
+        others: the site's other federations, which share its privacy budgets.
         clock: a function that returns the seconds since 1970.
         Raises: UserError if the log's chain is broken.
         """

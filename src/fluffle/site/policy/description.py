@@ -39,7 +39,7 @@ def _of_trainings(policy: SitePolicy, variates: bool) -> Iterator[str]:
     if policy.steps.noise_std is not None:
         yield f"  only with noise of deviation {policy.steps.noise_std:g} or more"
     if policy.privacy is not None:
-        yield f"  until epsilon reaches {policy.privacy.epsilon:g} in a federation"
+        yield f"  until epsilon reaches {policy.privacy.epsilon:g} for the whole site"
     if policy.helper is not None:
         yield f"  only masked for the helper {policy.helper.key}"
     if variates and policy.helper is None and not policy.objection_to_variates():

@@ -8,7 +8,7 @@ file.
     proposals = false         # take no proposals of studies. Default: true
 
     [code]
-    sandbox = true            # run a task without network, and without the site's files
+    sandbox = false           # let a task reach the network and the site's files. Default: true
     time_limit_s = 3600       # end a training that takes longer
 
     [steps]
@@ -16,7 +16,7 @@ file.
     noise_std = 0.01          # and add noise of this standard deviation or more
 
     [privacy]
-    epsilon = 8.0             # limit for all updates of all runs together; needs both [steps] keys
+    epsilon = 8.0             # limit for all runs and federations together; needs both [steps] keys
     delta = 1e-5
 
     [dp_sgd]                  # train only with DP-SGD
@@ -69,8 +69,8 @@ file.
     updates_an_hour = 60
     bytes_a_second = 1_000_000
 
-A missing table sets no requirement, but [evaluation], [statistics] and [patient_table] share only
-if they are there. No message can change the policy.
+The sandbox and [numbers] hold even without their tables. [evaluation], [statistics] and
+[patient_table] share only if they are there. No message can change the policy.
 
 The epsilon of [privacy] uses zero-concentrated differential privacy, where the costs add up.
 If updates are clipped at C, two different data sets of the site can give updates with a distance of
@@ -148,7 +148,7 @@ class Code(Table):
     The organiser writes a site's first policy, so no key here may name a command or a path.
     """
 
-    sandbox: bool = False
+    sandbox: bool = True
     #: For each training, each evaluation, and each loading of the code or the data.
     time_limit_s: Positive | None = None
 
@@ -360,6 +360,7 @@ class SitePolicy(Table):
     def record(self) -> dict[str, object]:
         """Returns the fields by which the audit log describes this policy."""
         rules = self.model_dump(mode="json", exclude_defaults=True)
+        rules["code"] = self.code.model_dump(exclude_none=True)  # so no reader assumes a sandbox
         sha256 = hashlib.sha256(json.dumps(rules, sort_keys=True).encode()).hexdigest()
         return {"policy": rules, "policy_sha256": sha256}
 
@@ -494,10 +495,11 @@ class SitePolicy(Table):
 
 
 class OpenPolicy(SitePolicy):
-    """The policy of a site without a policy file. This policy allows every run, but it may require
-    a certain helper.
+    """The policy of a site without a policy file, which runs only its own task. This policy allows
+    every run, but it may require a certain helper.
     """
 
+    code: Code = Code(sandbox=False)
     numbers: MetricLimits = MetricLimits(digits=17, largest=MAX_METRIC, per_message=MAX_METRICS)
 
     def objection_to(self, plan: Plan) -> str:

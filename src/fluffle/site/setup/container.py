@@ -24,6 +24,8 @@ _DATA_LINE = re.compile(
 )
 #: Where a volume appears in the container, in Compose's long or short form.
 _TARGET = re.compile(r"""(?:target:\s*["']?|\S:)(/[^/\s:"'][^\s:"']*)""")
+#: Outside a comment, an option that replaces Docker's filter of system calls.
+_OTHER_FILTER = re.compile(r"^[^#\n]*(seccomp[=:]|privileged:\s*true)", re.M)
 
 
 @dataclass(frozen=True)
@@ -46,6 +48,11 @@ class Container:
         source = (folder / os.path.expanduser(data)).resolve()
         mounts = {DATA: source} if data and source.exists() else {}
         return cls(folder, mounts | {_FOLDER: folder})
+
+    @property
+    def may_allow_sandbox(self) -> bool:
+        """False if the container has Docker's own filter, which forbids new namespaces."""
+        return any(map(_OTHER_FILTER.search, self._compose_files()))
 
     def inside(self, data: Path) -> str:
         """Returns the container's path for a path of the host or of the container. Raises:
@@ -77,8 +84,11 @@ class Container:
 
     def _other_targets(self) -> set[str]:
         """Returns the container's paths of volumes that a person has added."""
-        texts = map(_text_of, self.folder.glob("compose*.y*ml"))
+        texts = self._compose_files()
         return {target for text in texts for target in _TARGET.findall(text)} - self.mounts.keys()
+
+    def _compose_files(self) -> list[str]:
+        return [*map(_text_of, self.folder.glob("compose*.y*ml"))]
 
 
 def _text_of(file: Path) -> str:

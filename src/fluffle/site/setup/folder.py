@@ -22,6 +22,8 @@ from __future__ import annotations
 import hashlib
 import json
 import os
+import stat
+from contextlib import suppress
 from dataclasses import dataclass, fields, replace
 from pathlib import Path
 
@@ -73,23 +75,19 @@ class SiteFolder:
     account: str = ""
 
     @classmethod
-    def make(
-        cls, folder: Path, invitation: Invitation, data: str = "", sandbox: bool = True
-    ) -> SiteFolder:
-        """Create the folder, or use an empty one. data: where the data are.
-
-        sandbox: the value of this key, if the invitation has no policy.
-        """
+    def make(cls, folder: Path, invitation: Invitation, data: str = "") -> SiteFolder:
+        """Create the folder, or use an empty one. data: where the data are."""
         if folder.exists() and any(folder.iterdir()):
             raise UserError(f"{folder} is not empty. Choose a new folder for the site.")
+        policy = invitation.first_policy() or render_template(POLICY)
         site = cls(folder, invitation.name, invitation.broker, invitation.federation)
         with explain_os_errors(f"create {folder}"):
             folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+        site.shut_out_others()
         settings = {"name": site.name, "broker": site.broker, "federation": site.federation}
         quoted = {key: json.dumps(text) for key, text in {**settings, "data": data}.items()}
         write_file(folder / SITE, render_template(SITE, **quoted))
-        usual_policy = render_template(POLICY, sandbox=json.dumps(sandbox))
-        write_file(folder / POLICY, invitation.policy or usual_policy)
+        write_file(folder / POLICY, policy)
         if invitation.password:
             write_file(folder / PASSWORD, f"{invitation.password}\n", private=True)
         if invitation.ca:
@@ -115,6 +113,13 @@ class SiteFolder:
             if any(character in keys.get(key, "") for character in "\b\t\n\f\r"):
                 raise UserError(f"{path}: {key} has a tab or another control character: {SLASHES}")
         return cls(folder, **keys)
+
+    def shut_out_others(self) -> None:
+        """Close the folder to users outside its group, because errors and the audit log can tell
+        of patients. An approver with another account keeps access through the group.
+        """
+        with suppress(OSError):  # a container's volume may belong to root
+            self.folder.chmod(stat.S_IMODE(self.folder.stat().st_mode) & ~stat.S_IRWXO)
 
     @property
     def federations(self) -> list[str]:

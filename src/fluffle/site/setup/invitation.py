@@ -8,15 +8,18 @@ from __future__ import annotations
 
 import json
 import re
+import tomllib
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
 from fluffle.base.output_files import explain_os_errors
+from fluffle.base.toml_text import from_toml
 from fluffle.schemas import UserError
 from fluffle.site.setup.file_writing import write_file
 
 #: The type of every invitation file.
 KIND = "fluffle-invitation"
+_SANDBOX_OFF = re.compile(r"""(\bsandbox["']?[ \t]*=[ \t]*)false\b""")
 
 
 @dataclass
@@ -31,6 +34,25 @@ class Invitation:
     policy: str = ""
     #: Whether the site creates a key and gets a certificate instead of a password.
     certificate: bool = False
+
+    @property
+    def suggests_no_sandbox(self) -> bool:
+        """Whether the suggested policy would turn the sandbox off."""
+        return _turns_sandbox_off(self.policy)
+
+    def first_policy(self) -> str:
+        """Returns the suggested policy with the sandbox on, because only the site may turn it off.
+        Raises: UserError if its key cannot be found.
+        """
+        if not self.suggests_no_sandbox:
+            return self.policy
+        policy = _SANDBOX_OFF.sub(r"\1true", self.policy)
+        if _turns_sandbox_off(policy):
+            raise UserError(
+                "The invitation's policy turns the sandbox off, which only the site may do. Ask "
+                "the organiser for an invitation without this key."
+            )
+        return policy
 
     def write(self, path: Path) -> None:
         """Write the file so that only you can read it."""
@@ -55,3 +77,15 @@ class Invitation:
                 f"{path} is not a valid invitation: {str(made.name)[:64]!r} is not a valid name"
             )
         return made
+
+
+def _turns_sandbox_off(policy: str) -> bool:
+    # As ``read_toml`` will read the site's file.
+    text = re.sub(r"\r\n?", "\n", policy.removeprefix("\ufeff"))
+    try:
+        code = from_toml(text, "the invitation's policy").get("code")
+    except tomllib.TOMLDecodeError as error:
+        raise UserError(
+            f"The invitation's policy is not valid TOML ({error}). Ask the organiser for a new one."
+        ) from None
+    return isinstance(code, dict) and code.get("sandbox") is False

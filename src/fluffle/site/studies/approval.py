@@ -27,9 +27,17 @@ from fluffle.site.studies.disclosure_report import DisclosureReport, disclosure_
 from fluffle.site.studies.other_federations import OtherFederations
 from fluffle.site.studies.privacy_text import covered_trainings
 from fluffle.site.studies.proposal_diff import approved_before, with_changes
-from fluffle.site.studies.review import AMOUNT, Review, escape_unprintable, packages_note, review
+from fluffle.site.studies.review import (
+    AMOUNT,
+    ISOLATION,
+    Review,
+    escape_unprintable,
+    packages_note,
+    review,
+)
 from fluffle.site.studies.store import Decision, StoredStudy, StudyStore
 from fluffle.site.studies.withheld_errors import WithheldErrors
+from fluffle.site.training_process.sandbox_check import sandbox_obstacle
 from fluffle.worker.data.reading_context import reading_context
 from fluffle.worker.files.study_columns.mapping_file import MAPPING, read_mapping
 from fluffle.worker.files.study_data import Progress, match_study_data
@@ -144,6 +152,8 @@ class SiteStudy:
         shown = review(
             self.kept, self.site.name, self.federation, self._policy, usage, in_container
         )
+        if obstacle := sandbox_obstacle(self.site, self._policy):
+            shown.parts[ISOLATION] = [escape_unprintable(obstacle)]
         if self.budget_note and not self.kept.only_validates:
             shown.parts[AMOUNT].append(self.budget_note)
         if self.disclosures.damage:
@@ -381,6 +391,8 @@ class SiteStudy:
                 f"The {self.kept} cannot run, because {objection}. Add the hash to "
                 f"{self.site.folder / POLICY}, or remove [tasks] there."
             )
+        if obstacle := sandbox_obstacle(self.site, self._policy):
+            raise UserError(obstacle)
 
 
 def _compared(whole: TableMatch, by_patient: TableMatch) -> TableMatch:

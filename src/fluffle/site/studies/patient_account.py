@@ -67,8 +67,7 @@ class PatientAccount:
         """Count a line of an audit log. is_own: False for that of another federation."""
         if (entry.get("what"), entry.get("type")) != ("sending", ClientUpdate.type):
             return
-        if is_own:
-            self._rho += entry.get("rho") or 0.0
+        self._rho += entry.get("rho") or 0.0
         if (charge := entry.get(CHARGE)) is None:
             self.unprotected += 1
             return
@@ -91,7 +90,7 @@ class PatientAccount:
 
     @property
     def rho(self) -> float:
-        """What this federation's updates have cost under the policy's ``[privacy]``."""
+        """What the updates of all federations have cost under the policy's ``[privacy]``."""
         self.catch_up()
         return self._rho
 

@@ -60,8 +60,8 @@ def site_budget_lines(policy: SitePolicy, rho: float, rho_of_study: float) -> It
     if policy.privacy is None:
         return
     yield (
-        f"epsilon {policy.epsilon_of(rho):.3g} of {policy.privacy.epsilon:g} is used in this "
-        f"federation, at delta {policy.privacy.delta:g}. This study's updates alone have epsilon "
+        f"epsilon {policy.epsilon_of(rho):.3g} of {policy.privacy.epsilon:g} is used by all "
+        f"studies, at delta {policy.privacy.delta:g}. This study's updates alone have epsilon "
         f"{policy.epsilon_of(rho_of_study):.3g}. The budget does not cover metrics and statistics."
     )
     yield (

@@ -152,8 +152,8 @@ class TaskProxy:
     def _start(self, plan: Plan | None, sandbox: bool) -> None:
         if self._source.needs_sandbox and not sandbox:
             raise UserError(
-                "the study was approved for the sandbox, but the policy no longer has sandbox = "
-                "true in [code]. Add this key, or approve the study again."
+                "the study was approved for the sandbox, but the policy now has sandbox = false "
+                "in [code]. Remove this key, or approve the study again."
             )
         source = self._source
         if sandbox or self._launches.launch.launcher:

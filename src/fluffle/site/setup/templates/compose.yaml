@@ -27,7 +27,7 @@ services:
     read_only: true
     tmpfs: [/tmp]
     cap_drop: [ALL]
-    # For sandbox = true in the policy, add seccomp=unconfined, apparmor=unconfined and
+    # The sandbox starts only if you add seccomp=unconfined, apparmor=unconfined and
     # systempaths=unconfined: see docs/sandbox.md.
     security_opt: [no-new-privileges:true]
     logging: # at most 100 MB

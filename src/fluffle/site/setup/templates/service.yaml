@@ -17,6 +17,7 @@ spec:
         runAsUser: 1000
         runAsGroup: 1000
         fsGroup: 1000
+        # The sandbox starts only with the pod's settings in docs/sandbox.md.
         seccompProfile: {type: RuntimeDefault}
       initContainers:
         - name: settings # the site's folder must be writable, because it contains the audit log
