@@ -66,6 +66,7 @@ class Database(LedgerReader):
                 factory=kind,
                 check_same_thread=False,  # the threads of a Flower server take turns
             )
+            make_folder(folder)  # among the user's own files, a new ledger itself becomes private
             schema_of(self._db, folder / LEDGER)
             self._db.execute(journal_mode(folder))
             self._db.execute(f"PRAGMA synchronous = {'FULL' if durable else 'OFF'}")

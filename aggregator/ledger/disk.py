@@ -1,4 +1,4 @@
-"""Makes durable run folders, and explains errors of the disk to the user."""
+"""Makes durable and private run folders, and explains errors of the disk to the user."""
 
 from __future__ import annotations
 
@@ -8,7 +8,9 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+from fluffle.aggregator.ledger.folder_contents import is_of_run
 from fluffle.base.durable_files import make_folders
+from fluffle.base.private_folders import keep_private
 from fluffle.schemas import UserError
 
 #: The disk is full, a quota is used up, or the file reached the largest allowed size.
@@ -17,11 +19,19 @@ _SEE = "check the disk and the permissions of the folder"
 
 
 def make_folder(folder: Path) -> None:
-    """Make a run folder and its parents, so that they survive a loss of power. Raises: UserError if
-    the user may not create the folder.
+    """Make the folder of a run or a sweep, so that it survives a loss of power and only its owner
+    can read it. Raises: UserError if the user may not create the folder.
     """
-    try:
+    with explain_folder_errors(folder):
         make_folders(folder)
+        keep_private(folder, is_of_run)
+
+
+@contextmanager
+def explain_folder_errors(folder: Path) -> Iterator[None]:
+    """Inside this context, an OSError means that the user may not create this run folder."""
+    try:
+        yield
     except OSError as error:
         raise UserError(
             f"cannot create the run folder {folder} ({error.strerror}): choose an --out where you "

@@ -16,6 +16,7 @@ from pathlib import Path
 
 from pydantic import BaseModel, ValidationError
 
+from fluffle.aggregator.ledger.disk import make_folder
 from fluffle.aggregator.ledger.facts.sites import first_versions
 from fluffle.aggregator.ledger.reader import LedgerReader
 from fluffle.aggregator.ledger.weights_store import WeightsStore
@@ -71,6 +72,7 @@ def prepare_rollback(ledger: LedgerReader, version: int, before_sites: list[str]
     with explain_os_errors(f"write {to}"):
         if to.exists() and any(to.iterdir()):
             raise UserError(f"--out {to} is not empty. Choose a new folder.")
+        make_folder(to)
         make_folders(to / ROLLBACK)
         file = WeightsStore(to / ROLLBACK).write("model", version, 0, weights)
         origin = RollbackSource(

@@ -18,6 +18,7 @@ from typing import BinaryIO, NamedTuple
 from fluffle.aggregator.ledger.disk import explain_write_errors
 from fluffle.base.checkpoint_fields import saved_fields
 from fluffle.base.durable_files import sync, sync_folder
+from fluffle.base.private_folders import PRIVATE
 from fluffle.base.sizes import MIB
 from fluffle.schemas.codec import Buffer
 
@@ -95,7 +96,7 @@ class Archive:
                 file.close()
 
     def _begin(self) -> BinaryIO:
-        self._folder.mkdir(exist_ok=True)
+        self._folder.mkdir(PRIVATE, exist_ok=True)
         self._segments += 1
         self._size = 0
         name = f"updates-e{self._epoch}-{self._segments:06d}.msgpack"

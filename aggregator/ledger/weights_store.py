@@ -14,6 +14,7 @@ from pathlib import Path
 from fluffle.aggregator.ledger.disk import explain_write_errors, write_error
 from fluffle.aggregator.mapped_tensors import map_tensors
 from fluffle.base.durable_files import sync, sync_folder
+from fluffle.base.private_folders import PRIVATE
 from fluffle.base.sizes import MIB
 from fluffle.schemas import Tensors, UserError
 from fluffle.schemas.codec import Buffer, iter_pack, unpack
@@ -51,7 +52,7 @@ class WeightsStore:
             # Do not make the run folder. If it is missing, somebody has deleted it, and it must not
             # appear again.
             with explain_write_errors(self.folder):
-                self.folder.mkdir()
+                self.folder.mkdir(PRIVATE)
                 sync_folder(self.folder.parent)
         pieces = [*iter_pack({"kind": kind, "version": version}, tensors)]  # views, not copies
         name = f"{kind}-v{version:06d}-e{epoch}-"

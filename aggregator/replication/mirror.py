@@ -13,12 +13,12 @@ from contextlib import closing, contextmanager
 from pathlib import Path, PurePath
 
 from fluffle.aggregator.ledger.checksum import break_seal, hash_of, seal
-from fluffle.aggregator.ledger.disk import explain_write_errors, make_folder
+from fluffle.aggregator.ledger.disk import explain_folder_errors, explain_write_errors, make_folder
 from fluffle.aggregator.ledger.reader import LEDGER
 from fluffle.aggregator.ledger.schema import META
 from fluffle.aggregator.ledger.weights_store import SUFFIX, WEIGHTS
 from fluffle.aggregator.replication.log_entry import LogEntry, LogPosition
-from fluffle.base.durable_files import sync_file, sync_folder
+from fluffle.base.durable_files import make_folders, sync_file, sync_folder
 from fluffle.base.sqlite_journal_mode import journal_mode
 from fluffle.broker import Envelope
 from fluffle.schemas import UserError
@@ -76,8 +76,10 @@ class FolderMirror:
         self._folder = folder
         self._weights = folder / WEIGHTS
         self._incoming = folder / INCOMING
-        for one in (self._weights, self._incoming):
-            make_folder(one)
+        with explain_folder_errors(folder):
+            for one in (self._weights, self._incoming):
+                make_folders(one)
+        make_folder(folder)
         self._clear()
         ledger = folder / LEDGER
         with explain_write_errors(self._folder):

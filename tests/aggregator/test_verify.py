@@ -340,6 +340,8 @@ def test_a_run_on_a_read_only_disk_is_verified_by_anybody(tmp_path: Path) -> Non
         for left in folder.glob("ledger.sqlite-*"):
             left.unlink()
         Path(place).chmod(0o755)
+        (folder / "weights").chmod(0o755)
+        (folder / "updates").chmod(0o755)
         folder.chmod(0o555)
         # When somebody else verifies it
         reader = os.fork()

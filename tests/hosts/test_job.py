@@ -144,7 +144,9 @@ def test_hosts_get_the_settings_for_gpus_and_the_log_names_what_stays(
         monkeypatch.setenv(name, "carrot")
     write(tmp_path, "task.py", text="os.getenv('MY_GOAL'), os.environ['HF_TOKEN'], 'HOME'")
     write(tmp_path, "hosts.txt", text="export HF_TOKEN\ngpu")
-    write(tmp_path, ".env", ".gitignore", ".git/HEAD")
+    write(tmp_path, ".env", ".gitignore", ".git/HEAD", "old/ledger.sqlite")
+    write(tmp_path, "north", text="c0" * 24)
+    monkeypatch.chdir(tmp_path)
     hosts = HostsFile(tmp_path / "hosts.txt")
     plan = Plan.of(load_source(Path("seed"), [], {})[0], "delta")
     expected = HostRequirements(plan=plan, description=DataDescription())
@@ -157,6 +159,7 @@ def test_hosts_get_the_settings_for_gpus_and_the_log_names_what_stays(
     assert "add the line export NAME" in caplog.text
     assert "your code mentions them: MY_GOAL." in caplog.text
     assert "hosts lack .env." in caplog.text
+    assert "hold passwords, keys or updates, and stay here: north, old/." in caplog.text
     assert "carrot" not in caplog.text
 
 

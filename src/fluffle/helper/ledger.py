@@ -18,6 +18,7 @@ from pathlib import Path
 
 from fluffle.base.durable_files import make_folders, sync_folder
 from fluffle.base.key_file import private_key
+from fluffle.base.private_folders import keep_private
 from fluffle.base.sqlite_journal_mode import journal_mode
 from fluffle.schemas import UserError
 from fluffle.schemas.secure_masks import Member, public_key
@@ -50,6 +51,7 @@ class HelperLedger:
             self._db = sqlite3.connect(
                 folder / LEDGER, isolation_level=None, check_same_thread=False
             )
+            keep_private(folder, lambda path: path.name.startswith((LEDGER, KEY)))
             self._db.execute(journal_mode(folder))
             self._db.execute("PRAGMA synchronous = FULL")
             self._db.execute("PRAGMA fullfsync = ON")  # macOS: also flush the disk's cache

@@ -8,7 +8,7 @@ import io
 import os
 import re
 import socket
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
 from functools import cache
@@ -16,22 +16,21 @@ from importlib.metadata import distribution
 from pathlib import Path
 from typing import IO
 
-from fluffle.aggregator.ledger.reader import LEDGER
 from fluffle.base.errors import UserError
 from fluffle.base.packages import requirement_lines
+from fluffle.hosts import secret_files
 from fluffle.plugins.registry import FOLDER
 
 #: The project's list of files that stay on the centre.
 IGNORED = ".fluffleignore"
-#: A folder with one of these is a run, an environment, or a build of setuptools, whose old code a
-#: host's pip could take for the newer one.
-_NOT_OF_A_PROJECT = (LEDGER, "pyvenv.cfg", "conda-meta", "bdist.*")
+#: A folder with one of these is an environment, or a build of setuptools, whose old code a host's
+#: pip could take for the newer one.
+_NOT_OF_A_PROJECT = ("pyvenv.cfg", "conda-meta", "bdist.*")
 _CACHES = ("__pycache__", "node_modules")
 #: Hidden files and folders that only tools read.
 _OF_TOOLS = re.compile(
     r"\.(git.*|venv|idea|vscode|DS_Store|ipynb_checkpoints|.*_cache|.*ignore|.*\.example)"
 )
-_PRIVATE_KEY = re.compile(rb"^-----BEGIN [A-Z ]*PRIVATE KEY-----", re.MULTILINE)
 #: Such files are kept in memory, because users edit them during a run, and a host may join late.
 _EDITED = (".py", ".toml", ".txt", ".md", ".ipynb", ".json", ".yaml", ".log", ".out")
 _MAX_KEPT_BYTES = 64 * 2**20
@@ -75,13 +74,16 @@ class Tree:
     files: tuple[File, ...]
     #: The workers' environment variables that name a path in this tree.
     variables: Mapping[str, str] = field(default_factory=dict)
+    #: The files and folders that stay on the centre, because they hold secrets.
+    secrets: tuple[Path, ...] = ()
 
 
 @cache
 def fluffle_tree() -> Tree:
     """Returns the Fluffle that runs here, which may be installed from a wheel or a clone."""
     package = Path(__file__).parents[1]
-    files = _read({f"fluffle/{name}": path for name, path in _walk(package)})
+    paths, secrets = _without_secrets(package)
+    files = _read({f"fluffle/{name}": path for name, path in paths.items()})
     installed = distribution("fluffle")
     # Without its requirements, pip finds no fault with this copy.
     facts = {
@@ -90,12 +92,12 @@ def fluffle_tree() -> Tree:
     }
     folder = f"fluffle-{installed.version}.dist-info"
     made = [_of_bytes(f"{folder}/{name}", text.encode()) for name, text in facts.items()]
-    return Tree("fluffle", "Fluffle", (*files, *made), {"PYTHONPATH": ""})
+    return Tree("fluffle", "Fluffle", (*files, *made), {"PYTHONPATH": ""}, secrets)
 
 
 def project_tree(folder: Path, without: Collection[Path] = ()) -> Tree:
-    """Returns a project's files, without hidden files, runs, environments, private keys, and
-    those that ``IGNORED`` lists.
+    """Returns a project's files, without hidden files, runs, environments, secrets, and those
+    that ``IGNORED`` lists.
 
     without: further files and folders that stay here. Raises: UserError.
     """
@@ -105,6 +107,11 @@ def project_tree(folder: Path, without: Collection[Path] = ()) -> Tree:
             f"--hosts would copy all of {folder}, because the task's file is there. Move the "
             "project into a folder of its own."
         )
+    if (folder / "site.toml").exists() and secret_files.is_secret_folder(folder):
+        raise UserError(
+            f"--hosts would copy the site's folder {folder}, because the task's file is there. "
+            "Move the project into a folder of its own."
+        )
     left_out = {path.resolve() for path in (folder / "runs", *without)}
     patterns = _ignored_in(folder)
 
@@ -112,9 +119,9 @@ def project_tree(folder: Path, without: Collection[Path] = ()) -> Tree:
         is_ignored = any(_matches(one, path, folder) for one in patterns)
         return is_ignored or Path(os.path.realpath(path)) in left_out
 
-    files = [file for file in _read(dict(_walk(folder, stays))) if not _is_key(file)]
+    paths, secrets = _without_secrets(folder, stays)
     name = _name("project", f"{socket.gethostname()}:{folder}")
-    return Tree(name, f"the project {folder}", tuple(files), {FOLDER: ""})
+    return Tree(name, f"the project {folder}", _read(paths), {FOLDER: ""}, secrets)
 
 
 def hidden_in(folder: Path) -> list[str]:
@@ -124,9 +131,15 @@ def hidden_in(folder: Path) -> list[str]:
 
 def data_sets_tree(folders: Collection[Path]) -> Tree:
     """Returns these folders of the cache of data sets."""
-    paths = {f"{one.name}/{name}": path for one in sorted(folders) for name, path in _walk(one)}
+    paths: dict[str, Path] = {}
+    secrets: tuple[Path, ...] = ()
+    for folder in sorted(folders):
+        copied, staying = _without_secrets(folder)
+        paths |= {f"{folder.name}/{name}": path for name, path in copied.items()}
+        secrets += staying
     names = ", ".join(sorted(folder.name for folder in folders))
-    return Tree(_name("data", names), f"the data set {names}", _read(paths), {"FLUFFLE_DATA": ""})
+    title = f"the data set {names}"
+    return Tree(_name("data", names), title, _read(paths), {"FLUFFLE_DATA": ""}, secrets)
 
 
 def ca_certificate_tree(file: Path) -> Tree:
@@ -174,8 +187,40 @@ def _matches(pattern: str, path: Path, folder: Path) -> bool:
     return fits and (path.is_dir() or not pattern.endswith("/"))
 
 
+def _without_secrets(
+    folder: Path, stays: Callable[[Path], bool] = lambda _: False
+) -> tuple[dict[str, Path], tuple[Path, ...]]:
+    """Returns the paths of the files that travel by their names, and the secrets that do not."""
+    secrets = []
+
+    def stays_or_is_secret(path: Path) -> bool:
+        if stays(path):
+            return True
+        if secret_files.is_secret(path, folder):
+            secrets.append(path)
+            return True
+        return False
+
+    try:
+        paths = dict(_walk(folder, stays_or_is_secret))
+        passwords = {word for path in secrets for word in secret_files.passwords_in(path)}
+        for name, path in list(paths.items()):
+            if secret_files.quotes(path, passwords):
+                secrets.append(paths.pop(name))
+    except OSError as error:
+        raise _unreadable(error.filename or folder, error) from None
+    return paths, _by_folder(secrets, paths.values(), folder)
+
+
+def _by_folder(secrets: Iterable[Path], copied: Iterable[Path], top: Path) -> tuple[Path, ...]:
+    """Returns the secrets, but in their place the folder if none of its files travels."""
+    needed = {top, *top.parents, *(folder for path in copied for folder in path.parents)}
+    widest = (next(p for p in (*reversed(one.parents), one) if p not in needed) for one in secrets)
+    return tuple(sorted(set(widest)))
+
+
 def _walk(
-    folder: Path, stays: Callable[[Path], bool] = lambda _: False, above: tuple[Path, ...] = ()
+    folder: Path, stays: Callable[[Path], bool], above: tuple[Path, ...] = ()
 ) -> Iterator[tuple[str, Path]]:
     """Yields the name and path of each file. Follows links, unless they lead back up."""
     above = (*above, folder.resolve())
@@ -222,11 +267,6 @@ def _read(paths: Mapping[str, Path]) -> tuple[File, ...]:
 
 def _of_bytes(name: str, content: bytes) -> File:
     return File(name, hashlib.sha256(content).hexdigest(), len(content), content)
-
-
-def _is_key(file: File) -> bool:
-    with file.open() as opened:
-        return not file.name.endswith(".py") and bool(_PRIVATE_KEY.search(opened.read(16_384)))
 
 
 def _unreadable(path: Path, error: OSError) -> UserError:

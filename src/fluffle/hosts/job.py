@@ -144,6 +144,8 @@ def job_for(
     if service.authority is not None:
         copied.append(copied_files.ca_certificate_tree(service.authority))
     _log.info("Each host gets what it lacks of: %s.", "; ".join(map(_with_size, copied)))
+    if secrets := [_shown(path) for tree in copied for path in tree.secrets]:
+        _log.info("These hold passwords, keys or updates, and stay here: %s.", ", ".join(secrets))
     variables = {name: os.environ[name] for name in _PASSED_ON if name in os.environ}
     _log.info(_about_variables(variables, hosts, own))
     if project is not None and (hidden := copied_files.hidden_in(project)):
@@ -182,11 +184,14 @@ def check_states_travel(plan: Plan) -> None:
 
 def _check_is_copied(name: str, project: Path, tree: Tree) -> None:
     file = name.rpartition(":")[0].removesuffix(".py") + ".py"
+    if (path := project.resolve() / file) in tree.secrets:
+        raise UserError(f"{path} contains a password, which hosts must not get. Remove it there.")
     if all(one.name != os.path.normpath(file) for one in tree.files):
         raise UserError(
-            f"--hosts copies only the folder {project}, without hidden files, runs and what "
-            f"{copied_files.IGNORED} lists, so hosts would lack {locate_class(name, project)[0]}. "
-            "Move the file there, and name it by a relative path."
+            f"--hosts copies only the folder {project}, without hidden files, runs, secrets and "
+            f"what {copied_files.IGNORED} lists, so hosts would lack "
+            f"{locate_class(name, project)[0]}. Move the file there, and name it by a relative "
+            "path."
         )
 
 
@@ -203,6 +208,11 @@ def _about_variables(passed_on: Iterable[str], hosts: HostsFile, project: Tree |
     if mentioned := sorted(name for name in staying if not name.startswith("FLUFFLE_")):
         said += f" These are set only here, and your code mentions them: {', '.join(mentioned)}."
     return said
+
+
+def _shown(path: Path) -> str:
+    name = path.relative_to(Path.cwd()) if path.is_relative_to(Path.cwd()) else path
+    return f"{name}/" if path.is_dir() else str(name)
 
 
 def _with_size(tree: Tree) -> str:

@@ -31,6 +31,8 @@ _SETTINGS = (
     "ControlMaster=no",
     "ExitOnForwardFailure=no",  # the user's own forwardings may be taken by another connection
     "ClearAllForwardings=no",
+    "ForwardAgent=no",  # the owner of a host could log in elsewhere with the user's keys
+    "ForwardX11=no",
     "RemoteCommand=none",
     "LogLevel=INFO",  # at this level, ssh prints the tunnel's port
 )

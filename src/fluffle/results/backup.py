@@ -8,6 +8,7 @@ find a problem and the run did not change during the copy, the problem is in the
 
 from __future__ import annotations
 
+import os
 import shutil
 from collections.abc import Callable
 from pathlib import Path
@@ -19,6 +20,7 @@ from fluffle.aggregator.ledger.orphan_files import newer_models
 from fluffle.aggregator.ledger.reader import LEDGER, SIDE_FILES
 from fluffle.aggregator.ledger.view import open_ledger
 from fluffle.aggregator.verify import damage
+from fluffle.base.private_folders import PRIVATE
 from fluffle.schemas import UserError
 from fluffle.schemas.wire.run_status import LIVE
 
@@ -35,18 +37,14 @@ def back_up(folder: Path, to: Path, between: Callable[[], None] = lambda: None) 
     between: called after the copy of the ledger, and before the copy of the other files. Raises:
     UserError if there is no run, if ``to`` exists, or if the run changes too fast or is damaged.
     """
-    if to.exists():
+    if os.path.lexists(to):
         raise UserError(f"{to} already exists. Choose a new folder.")
     _ledger_position(folder)  # fail now if there is no run
-    part = to.with_name(f"{to.name}.part")
-    if part.exists() and not (part / LEDGER).exists():  # an interrupted backup leaves a ledger
-        raise UserError(
-            f"{part} already exists and does not contain a copy of a run. Choose another folder."
-        )
+    part = to.with_name(f".{to.name}.unfinished-backup")
     try:
         for _ in range(TRIES):
             shutil.rmtree(part, ignore_errors=True)
-            part.mkdir(parents=True)
+            part.mkdir(PRIVATE, parents=True)
             copy_ledger(folder, part, shown=to)
             between()
             _copy_files(folder, part)

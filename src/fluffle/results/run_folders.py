@@ -14,13 +14,15 @@ from typing import Any
 
 from filelock import FileLock, Timeout
 
-from fluffle.aggregator.ledger.disk import make_folder, write_error
+from fluffle.aggregator.ledger.disk import explain_folder_errors, make_folder, write_error
 from fluffle.aggregator.ledger.host_rentals import HOSTS
 from fluffle.aggregator.ledger.orphan_files import refuse_without_run
 from fluffle.aggregator.ledger.reader import LEDGER, NoRun
 from fluffle.aggregator.ledger.rollback import ROLLBACK
 from fluffle.aggregator.ledger.summary import SUMMARY, empty_summary, summarise
 from fluffle.aggregator.ledger.view import open_ledger
+from fluffle.base.durable_files import make_folders
+from fluffle.base.private_folders import PRIVATE
 from fluffle.helper.service import FOLDER as HELPER
 from fluffle.schemas import UserError
 from fluffle.schemas.run_names import safe_name
@@ -38,10 +40,11 @@ def new_folder(name: str) -> Path:
     Raises: UserError if this user cannot write here.
     """
     first = folder = Path("runs") / f"{safe_name(name)}-{time.strftime('%Y%m%d-%H%M%S')}"
-    make_folder(first.parent)
+    with explain_folder_errors(first.parent):
+        make_folders(first.parent)
     for number in count(2):
         try:
-            folder.mkdir()  # if several processes try, one succeeds
+            folder.mkdir(PRIVATE)  # if several processes try, one succeeds
             break
         except FileExistsError:
             folder = first.with_name(f"{first.name}-{number}")

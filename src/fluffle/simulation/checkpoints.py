@@ -30,6 +30,7 @@ from fluffle.aggregator.ledger.update_archive import UPDATES
 from fluffle.aggregator.ledger.weights_store import SUFFIX, WEIGHTS, WeightsStore
 from fluffle.base.durable_files import replace_file, sync_file, sync_folder
 from fluffle.base.hard_links import link_or_copy
+from fluffle.base.private_folders import PRIVATE
 from fluffle.helper.ledger import LEDGER as HELPER_LEDGER
 from fluffle.helper.service import FOLDER as HELPER
 from fluffle.schemas import DecodeError, Experiment, Tensors, UserError, format_versions
@@ -220,7 +221,7 @@ def _replacing(folder: Path) -> Iterator[Path]:
     """Yields an empty folder, which becomes the checkpoint unless there is an error."""
     new = folder / CHECKPOINT / _NEW
     shutil.rmtree(new, ignore_errors=True)
-    new.parent.mkdir(exist_ok=True)
+    new.parent.mkdir(PRIVATE, exist_ok=True)
     new.mkdir()
     earlier = _places(folder)
     number = int(earlier[-1].name) + 1 if earlier else 1
@@ -252,7 +253,7 @@ def _weights(folder: Path) -> list[Path]:
 
 def _link_weights(folder: Path, to: Path) -> None:
     """Give the folder ``to`` the same weights files. Such a file never changes."""
-    (to / WEIGHTS).mkdir(exist_ok=True)
+    (to / WEIGHTS).mkdir(PRIVATE, exist_ok=True)
     for path in _weights(folder):
         target = to / WEIGHTS / path.name
         target.unlink(missing_ok=True)

@@ -8,6 +8,7 @@ import shutil
 import tarfile
 from pathlib import Path, PurePosixPath
 
+from fluffle.base.private_folders import PRIVATE
 from fluffle.base.sizes import human_bytes
 from fluffle.schemas import UserError
 
@@ -50,6 +51,7 @@ def unpack_folder(content: bytes, folder: Path) -> None:
         for member in archive.getmembers():
             member.mode &= 0o755
             member.uid, member.gid, member.uname, member.gname = os.getuid(), os.getgid(), "", ""
+        new.mkdir(PRIVATE, parents=True)  # the filter ignores the modes of folders
         archive.extractall(new)
     if folder.exists():
         folder.rename(old)
