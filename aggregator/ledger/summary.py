@@ -15,13 +15,24 @@ from fluffle.aggregator.ledger.facts.absent_clients import absent_clients
 from fluffle.aggregator.ledger.facts.epsilon import privacy_of
 from fluffle.aggregator.ledger.facts.failed_clients import failed_clients
 from fluffle.aggregator.ledger.facts.lost_states import lost_states
-from fluffle.aggregator.ledger.facts.personal_models import summarise_own_models
+from fluffle.aggregator.ledger.facts.personal_models import (
+    keeps_layers,
+    only_clients_have_models,
+    summarise_own_models,
+)
 from fluffle.aggregator.ledger.facts.quality_decline import decline_of
+from fluffle.aggregator.ledger.facts.result import lacks_test, lost_best
 from fluffle.aggregator.ledger.facts.unusual_norms import is_unchanged, long_updates
 from fluffle.aggregator.ledger.facts.version_sizes import incomplete_versions, small_versions
 from fluffle.aggregator.ledger.facts.weight_imbalance import imbalance_of
 from fluffle.aggregator.ledger.reader import LedgerReader
-from fluffle.aggregator.ledger.view import machine_facts, measured_on, read_run_facts
+from fluffle.aggregator.ledger.view import (
+    RunFacts,
+    machine_facts,
+    measured_on,
+    open_ledger,
+    read_run_facts,
+)
 from fluffle.aggregator.ledger.writer import Ledger
 from fluffle.schemas import Experiment, UserError
 
@@ -47,7 +58,6 @@ def summarise(ledger: LedgerReader) -> dict[str, Any]:
     kept, kept_bytes = ledger.kept()
     elapsed_s = round(now.elapsed_s, 3)
     fraction = now.train_fraction
-    decline = decline_of(ledger)
     failed = failed_clients(ledger)
     imbalance = imbalance_of(ledger)
     small = small_versions(ledger)
@@ -70,16 +80,7 @@ def summarise(ledger: LedgerReader) -> dict[str, Any]:
         "small_versions": asdict(small) if small else None,
         "incomplete_versions": incomplete_versions(ledger),
         "lost_states": asdict(lost) if lost else None,
-        "accuracy": now.metrics.get("accuracy"),
-        "loss": now.metrics.get("loss"),
-        "metrics": now.of_model,
-        "best_by": now.experiment.experiment.best_by,
-        "measured_on": measured_on(ledger, now),
-        "by_client": now.by_client or None,
-        "personal": summarise_own_models(ledger, now.own_models),
-        "keeps_weights": now.experiment.keeps_weights,
-        "evaluated_version": now.evaluated_version,
-        "decline": asdict(decline) if decline else None,
+        **_result_facts(ledger, now),
         "wall_s": elapsed_s,
         "virtual_s": elapsed_s if now.virtual else None,
         "updates_per_s": round(now.counted / since_first_s, 3) if since_first_s else None,
@@ -94,6 +95,34 @@ def summarise(ledger: LedgerReader) -> dict[str, Any]:
         "kept_bytes": kept_bytes,
         "epsilon": private and private["epsilon"],
         "privacy": private,
+    }
+
+
+def with_result(summary: dict[str, Any], folder: Path) -> dict[str, Any]:
+    """Returns an earlier summary with the present figures of the run's result, which may have been
+    measured since.
+    """
+    with open_ledger(folder) as ledger:
+        return summary | _result_facts(ledger, read_run_facts(ledger))
+
+
+def _result_facts(ledger: LedgerReader, now: RunFacts) -> dict[str, Any]:
+    decline = decline_of(ledger)
+    return {
+        "result_version": max(0, now.result_version),
+        "accuracy": now.of_result.get("accuracy"),
+        "loss": now.of_result.get("loss"),
+        "metrics": now.of_model,
+        "best_by": now.experiment.experiment.best_by,
+        "measured_on": measured_on(ledger, now),
+        "by_client": now.by_client or None,
+        "personal": summarise_own_models(ledger, now.own_models),
+        "keeps_weights": keeps_layers(now.experiment),
+        "needs_client": only_clients_have_models(ledger),
+        "evaluated_version": now.evaluated_version,
+        "lacks_test": lacks_test(ledger),
+        "lost_best": lost_best(ledger),
+        "decline": asdict(decline) if decline else None,
     }
 
 
@@ -115,7 +144,6 @@ def stored_summary(folder: Path) -> dict[str, Any] | None:
         found = json.loads(path.read_text(encoding="utf-8"))
         if not isinstance(found, dict) or "run_id" not in found:
             raise ValueError("the file contains no summary")
-        return found
     except FileNotFoundError:
         return None
     except (OSError, ValueError) as error:
@@ -123,3 +151,4 @@ def stored_summary(folder: Path) -> dict[str, Any] | None:
             f"cannot read {path} ({error}): delete the file, and Fluffle will use the ledger "
             "instead"
         ) from None
+    return with_result(found, folder)

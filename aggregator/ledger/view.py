@@ -24,10 +24,12 @@ from fluffle.aggregator.ledger.facts.machines import Machine, machines
 from fluffle.aggregator.ledger.facts.personal_models import (
     UNTOLD,
     OwnModels,
+    exported_metrics,
     has_untrained_model,
     own_models_at,
     with_own_models,
 )
+from fluffle.aggregator.ledger.facts.result import result_evaluation, result_version
 from fluffle.aggregator.ledger.facts.sites import Site, sites
 from fluffle.aggregator.ledger.facts.totals import Traffic, UpdateSums
 from fluffle.aggregator.ledger.facts.worker_totals import WorkerTotals, add_work
@@ -82,10 +84,12 @@ class RunFacts:
     duplicates: int
     dropouts: int
     failures: int
-    #: The newest evaluated version and its metrics.
+    #: The version that users get unless they name one.
+    result_version: int
+    #: This version and its metrics. As long as it is not measured: the newest evaluated one.
     evaluated_version: int | None
     metrics: dict[str, float]
-    #: The clients' own models at that version.
+    #: The clients' own models at the newest evaluated version.
     own_models: OwnModels
     sites: list[Site]
     #: Sums over all recorded updates, by staleness.
@@ -96,6 +100,12 @@ class RunFacts:
     #: include.
     last_update: int
     last_evaluation: int
+
+    @property
+    def of_result(self) -> dict[str, float]:
+        """The metrics, unless the run has ended with another model than the one they describe."""
+        is_other = self.status != "running" and self.evaluated_version != self.result_version
+        return {} if is_other else self.metrics
 
     @property
     def of_model(self) -> dict[str, float]:
@@ -194,12 +204,15 @@ def read_run_facts(ledger: LedgerReader, before: RunFacts | None = None) -> RunF
     (besides,) = ledger.query(
         "SELECT TOTAL(messages), TOTAL(bytes_up), TOTAL(bytes_down) FROM traffic"
     )
-    evaluated_version, metrics = totals.newest_evaluation(ledger)
+    evaluated_version, metrics = result_evaluation(ledger)
     own_models = before.own_models if before else UNTOLD
     if evaluated_version is not None:
-        own_models = own_models_at(ledger, evaluated_version, own_models)
-        merged = with_own_models(ledger, {evaluated_version: metrics}, own_models)
-        metrics = merged[evaluated_version]
+        # Whichever version is the result, the clients have only their newest models.
+        newest = max(evaluated_version, totals.newest_evaluation(ledger)[0] or 0)
+        own_models = own_models_at(ledger, newest, own_models)
+        metrics = with_own_models(ledger, {newest: metrics}, own_models)[newest]
+        if own_models.summary:
+            metrics = metrics | exported_metrics(ledger)
     return RunFacts(
         run_id=meta["run_id"],
         status=status_of(ledger.folder, meta["status"]),
@@ -219,6 +232,7 @@ def read_run_facts(ledger: LedgerReader, before: RunFacts | None = None) -> RunF
         duplicates=int(meta.get("duplicates", 0)),
         dropouts=ledger.count("dropouts"),
         failures=totals.failures(ledger),
+        result_version=result_version(ledger),
         evaluated_version=evaluated_version,
         metrics=metrics,
         own_models=own_models,

@@ -16,6 +16,7 @@ from fluffle.aggregator.ledger.corruption_checks import diagnose_damage
 from fluffle.aggregator.ledger.facts.client_contributions import client_rows
 from fluffle.aggregator.ledger.facts.failed_clients import failed_clients
 from fluffle.aggregator.ledger.facts.history import history
+from fluffle.aggregator.ledger.facts.personal_models import keeps_layers
 from fluffle.aggregator.ledger.provenance import ARCHITECTURE
 from fluffle.aggregator.ledger.summary import stored_summary, summarise
 from fluffle.aggregator.ledger.view import RunFacts, open_ledger, read_machines, read_run_facts
@@ -146,18 +147,18 @@ class Run:
 
     @property
     def accuracy(self) -> float | None:
-        """The accuracy of the last evaluated version on test examples, or None if there is none.
+        """The accuracy of ``model`` on test examples, or None if it was not measured. During the
+        run, it is that of the last evaluated version.
 
-        If clients have their own models, as with ``weights.keep`` or a strategy that sends no
-        weights, this is the mean accuracy of those models right after each client's last training.
-        For the models that ``export`` writes, see ``exported_accuracy`` in ``clients``.
+        If only the clients have models, as with ``weights.keep``, this is the mean accuracy of
+        their models. ``clients`` has that of each.
         """
-        return self._facts.metrics.get("accuracy")
+        return self._facts.of_result.get("accuracy")
 
     @property
     def loss(self) -> float | None:
-        """The loss of the last evaluated version on test examples."""
-        return self._facts.metrics.get("loss")
+        """The loss on test examples, of the same model as ``accuracy``."""
+        return self._facts.of_result.get("loss")
 
     # ---- its numbers
 
@@ -220,11 +221,11 @@ class Run:
         facts = last_stage(self.folder).data.of_model
         return None if facts is None else facts.encoding
 
-    def weights(self, version: int | str = "last") -> Tensors:
+    def weights(self, version: int | str | None = None) -> Tensors:
         """Read the weights of a version.
 
         Args:
-            version: "last", "best" or the number of a version.
+            version: "last", "best" or the number of a version. Default: the run's result.
 
         Returns:
             A dict of NumPy arrays by name.
@@ -236,13 +237,13 @@ class Run:
         from fluffle.results.export import read_weights
 
         with open_ledger(self.folder) as ledger:
-            return read_weights(ledger, str(version)).tensors
+            return read_weights(ledger, version).tensors
 
-    def server_arrays(self, version: int | str = "last") -> Tensors:
+    def server_arrays(self, version: int | str | None = None) -> Tensors:
         """Read the arrays that the strategy kept beside the model, such as its prototypes.
 
         Args:
-            version: "last", "best" or the number of a version.
+            version: "last", "best" or the number of a version. Default: the run's result.
 
         Returns:
             A dict of the arrays whose names begin with ``server/`` in the strategy's state. Its
@@ -255,22 +256,27 @@ class Run:
         from fluffle.results.export import read_weights
 
         with open_ledger(self.folder) as ledger:
-            number = read_weights(ledger, str(version)).version
+            number = read_weights(ledger, version).version
             state = ledger.store.read(ledger.file_of(number))
         return {k.removeprefix("server/"): a for k, a in state.items() if k.startswith("server/")}
 
     @property
     def model(self) -> Any:
-        """The last version as a compiled Keras model, or as an ``nn.Module`` for a TorchTask. For
+        """The run's result as a compiled Keras model, or as an ``nn.Module`` for a TorchTask. For
         an ArrayTask, the value is a dict of the task's arrays.
-        """
-        return self.model_of("last")
 
-    def model_of(self, version: int | str) -> Any:
+        The result is the last version, or with ``patience`` the best one. If only the clients have
+        models, as with ``weights.keep``, use ``model_of(client=…)``.
+        """
+        return self.model_of()
+
+    def model_of(self, version: int | str | None = None, *, client: int | str | None = None) -> Any:
         """Build the task's model with the weights of a version.
 
         Args:
-            version: "last", "best" or the number of a version.
+            version: "last", "best" or the number of a version. Default: the run's result.
+            client: The name or number of a client, to build this client's own model. A run with
+                ``weights.keep`` needs this argument.
 
         Returns:
             A compiled Keras model, an ``nn.Module`` for a ``TorchTask``, or a dict of arrays for an
@@ -280,9 +286,9 @@ class Run:
             UserError: If the run folder does not contain this version. It keeps only some versions
                 (``aggregation.keep_versions``).
         """
-        tensors = self.weights(version)
+        tensors, state = self.weights(version), self._state(client)
         with self._plan() as plan:
-            model = run_model(self.folder, plan, self._places, tensors)
+            model = run_model(self.folder, plan, self._places, tensors, state)
             if engine_of_run(self.folder, plan, self._places).uses_keras:
                 from fluffle.worker.training.keras.saving import note_returned
 
@@ -292,7 +298,7 @@ class Run:
     def predict(
         self,
         table: Any,
-        version: int | str = "last",
+        version: int | str | None = None,
         *,
         client: int | str | None = None,
         **form: Any,
@@ -305,7 +311,7 @@ class Run:
         Args:
             table: A data frame, or the path of a table's file. The classifier of a
                 ``language_task`` also takes a list of texts.
-            version: "last", "best" or the number of a version.
+            version: "last", "best" or the number of a version. Default: the run's result.
             client: The name or number of the client whose own model predicts. A run with
                 ``weights.keep`` needs this argument.
             **form: Further arguments of ``read_inputs``, such as ``decimal`` and ``mapping``.
@@ -321,11 +327,11 @@ class Run:
                 self.folder, plan, self._places, tensors, table, self._state(client), **form
             )
 
-    def confusion_matrix(self, version: int | str = "last") -> pd.DataFrame:
+    def confusion_matrix(self, version: int | str | None = None) -> pd.DataFrame:
         """Count how often each class is predicted for the test examples of each class.
 
         Args:
-            version: "last", "best" or the number of a version.
+            version: "last", "best" or the number of a version. Default: the run's result.
 
         Returns:
             A data frame with a row for each true class, and a column for each predicted class. The
@@ -338,7 +344,7 @@ class Run:
         from fluffle.results.export import read_weights
 
         with open_ledger(self.folder) as ledger:
-            weights = read_weights(ledger, str(version))
+            weights = read_weights(ledger, version)
         try:
             counts = self._confusion_counts(weights.version, weights.tensors)
         except UserError as error:
@@ -353,7 +359,7 @@ class Run:
 
         if self.experiment.task.holds_nothing_out:
             raise UserError("a final model has no test examples")
-        if getattr(self.experiment.weights, "keep", None):
+        if keeps_layers(self.experiment):
             raise UserError("with weights.keep, each client has its own model")
         if (counts := stored_counts(self.folder, version)) is not None:
             return counts
@@ -371,7 +377,7 @@ class Run:
     def export(
         self,
         format: str,
-        version: int | str = "last",
+        version: int | str | None = None,
         *,
         client: int | str | None = None,
         out: str | Path | None = None,
@@ -381,7 +387,7 @@ class Run:
         Args:
             format: "keras", "saved_model", "safetensors", "peft" or "npz" for a model. "csv" or
                 "jsonl" for the metrics of all versions.
-            version: "last", "best" or the number of a version.
+            version: "last", "best" or the number of a version. Default: the run's result.
             client: The name or number of a client, to write this client's own model. With
                 ``weights.keep``, it has the client's kept weights and the version's shared weights.
             out: The path to write. Default: a name such as ``model.keras`` in the run folder.
@@ -395,15 +401,16 @@ class Run:
         """
         from fluffle.results.export import export
 
+        which = None if version is None else str(version)
         whose = None if client is None else str(client)
         path = None if out is None else Path(out)
         with as_python_warnings(), as_registered(self._task):
-            return export(self.folder, format, str(version), path, whose, self._places)
+            return export(self.folder, format, which, path, whose, self._places)
 
     def generate(
         self,
         prompt: Any,
-        version: int | str = "last",
+        version: int | str | None = None,
         *,
         max_new_tokens: int = 100,
         as_question: bool | None = None,
@@ -415,7 +422,7 @@ class Run:
         Args:
             prompt: A text, the messages of a chat, or a list of such prompts. A list is faster than
                 several calls, because the model is loaded only once.
-            version: "last", "best" or the number of a version.
+            version: "last", "best" or the number of a version. Default: the run's result.
             max_new_tokens: The largest number of tokens to generate for a prompt.
             as_question: With True, the model answers a text, and with False it continues the text.
                 By default, it does what it was trained for.
@@ -437,11 +444,12 @@ class Run:
             return generation(self.folder, plan, self._places, tensors, state, prompt, **options)
 
     def _state(self, client: int | str | None) -> Tensors | None:
-        from fluffle.results.export import state_of
+        from fluffle.results.export import check_has_model, state_of
 
-        if client is None:
-            return None
         with open_ledger(self.folder) as ledger:
+            if client is None:
+                check_has_model(ledger)
+                return None
             return state_of(ledger, number_of(ledger, str(client)))
 
     @property
@@ -541,6 +549,7 @@ class Run:
         return f"<table>{cells}</table>"
 
     def _shown(self) -> list[tuple[str, str]]:
+        from fluffle.monitor.result_rows import version_rows
         from fluffle.monitor.terminal_display import metric_rows, progress_rows
 
         now = self._facts
@@ -553,6 +562,7 @@ class Run:
             ("updates", f"{now.counted:,}"),
             *([("failures", f"{now.failures:,}")] if now.failures else []),
             *([("failed clients", named)] if failed else []),
+            *version_rows(now.version, now.result_version, now.evaluated_version),
             *metric_rows(now.metrics, now.experiment.experiment.best_by),
         ]
 

@@ -14,6 +14,8 @@ ADAPTER = "adapter"
 TRAINED = "trained"
 #: The beginning of these names for the best version.
 BEST = "best-"
+#: The stem of the files, and the beginning of these names, if clients have the rest of the model.
+SHARED = "shared"
 _SUFFIXES = (".keras", ".safetensors", ".npz")
 #: What PEFT writes into an adapter's folder: the settings, and one of the files with weights.
 ADAPTER_CONFIG = "adapter_config.json"
@@ -36,12 +38,19 @@ def saves_trained(plan: Plan, task: Task) -> bool:
 
 
 def saved_model(folder: Path, best: bool = False) -> Path | None:
-    """Returns the file or the folder of the last or the best version, if there is one."""
+    """Returns the file or the folder of the result or the best version, if there is one."""
     return next(filter(Path.exists, (folder / name for name in model_names(best))), None)
 
 
+def saved_shared(folder: Path) -> Path | None:
+    """Returns the file or the folder of the weights that clients with own models share."""
+    stems = (SHARED, f"{SHARED}-{TRAINED}")
+    names = [f"{SHARED}-{ADAPTER}", *(stem + suffix for stem in stems for suffix in _SUFFIXES)]
+    return next(filter(Path.exists, (folder / name for name in names)), None)
+
+
 def model_names(best: bool) -> list[str]:
-    """Returns the names that the file or the folder of the last or the best version can have."""
+    """Returns the names that the file or the folder of the result or the best version can have."""
     prefix = BEST if best else ""
     stems = (prefix + TRAINED, "best" if best else "model")
     return [prefix + ADAPTER, *(stem + suffix for stem in stems for suffix in _SUFFIXES)]

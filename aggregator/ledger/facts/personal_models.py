@@ -3,6 +3,9 @@
 After its training, a client measures its own model (personal layers, Ditto) on test examples that
 resemble its data (``fluffle.worker.tasks.per_client_metrics``), and sends ``personal_accuracy`` and
 ``personal_loss`` with its update. At a version, each client counts with its newest counted update.
+
+With ``weights.keep``, a user gets other models: what each client has kept, with the last version's
+shared weights. These are measured after the run, and their figures are the run's result.
 """
 
 from __future__ import annotations
@@ -14,7 +17,9 @@ from dataclasses import dataclass, field
 
 import numpy as np
 
+from fluffle.aggregator.ledger.client_rows import EXPORTED, stored_rows
 from fluffle.aggregator.ledger.reader import LedgerReader
+from fluffle.schemas import Experiment
 from fluffle.schemas.metrics.client_spread import CLIENT, GLOBAL, MEASURES, PERSONAL, spread
 
 Metrics = dict[str, float]
@@ -90,7 +95,43 @@ def has_untrained_model(ledger: LedgerReader) -> bool:
     hashes = ledger.query(
         "SELECT weights_sha256 FROM versions WHERE version IN (0, ?)", ledger.latest_version()
     )
-    return ledger.experiment.keeps_weights or (len(hashes) == 2 and hashes[0] == hashes[1])
+    return keeps_layers(ledger.experiment) or (len(hashes) == 2 and hashes[0] == hashes[1])
+
+
+def keeps_layers(experiment: Experiment) -> bool:
+    """Returns whether clients keep weights on which a prediction depends. With secure aggregation,
+    they may keep only the counters of PyTorch's batch norms.
+    """
+    patterns = experiment.weights.keep if experiment.weights else None
+    return any(not pattern.endswith("num_batches_tracked") for pattern in patterns or ())
+
+
+def only_clients_have_models(ledger: LedgerReader) -> bool:
+    """Returns whether the run has no model unless a client is named."""
+    if keeps_layers(ledger.experiment):
+        return True
+    return has_untrained_model(ledger) and summarise_own_models(ledger) is not None
+
+
+def exported_metrics(ledger: LedgerReader) -> Metrics:
+    """Returns ``accuracy``, ``loss`` and ``client_…`` of the clients' models as an export writes
+    them; nothing if these were not measured.
+    """
+    if ledger.meta["status"] != "finished" or not keeps_layers(ledger.experiment):
+        return {}
+    last = ledger.latest_version()
+    rows = {
+        client: row
+        for client, row in stored_rows(ledger.folder).items()
+        if row.get(f"{EXPORTED}version", last) == last
+    }
+    values = {
+        name: {
+            client: row[EXPORTED + name] for client, row in rows.items() if EXPORTED + name in row
+        }
+        for name in MEASURES
+    }
+    return _as_result(_summary(values))
 
 
 def _add_own_metrics(metrics: Metrics, own: Metrics) -> Metrics:
@@ -104,10 +145,13 @@ def _add_own_metrics(metrics: Metrics, own: Metrics) -> Metrics:
 
 
 def _prefer_own_metrics(metrics: Metrics, own: Metrics) -> Metrics:
-    means = {name: own[f"{name}_mean"] for name in MEASURES if f"{name}_mean" in own}
-    by_client = {CLIENT + name: value for name, value in own.items() if name != "clients"}
     of_global = {GLOBAL + name: value for name, value in metrics.items()}
-    return _add_own_metrics(means | by_client | of_global, own)
+    return _add_own_metrics(_as_result(own) | of_global, own)
+
+
+def _as_result(own: Metrics) -> Metrics:
+    means = {name: own[f"{name}_mean"] for name in MEASURES if f"{name}_mean" in own}
+    return means | {CLIENT + name: value for name, value in own.items() if name != "clients"}
 
 
 def _are_measured(ledger: LedgerReader) -> bool:

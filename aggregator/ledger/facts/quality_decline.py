@@ -7,6 +7,8 @@ import math
 from dataclasses import dataclass
 
 from fluffle.aggregator.ledger.facts import totals
+from fluffle.aggregator.ledger.facts.personal_models import keeps_layers
+from fluffle.aggregator.ledger.facts.result import result_version
 from fluffle.aggregator.ledger.reader import LedgerReader
 from fluffle.aggregator.strategies.divergence_warnings import instability
 from fluffle.aggregator.strategies.evaluation_score import decision_metrics
@@ -52,12 +54,14 @@ class Decline:
 
 
 def decline_of(ledger: LedgerReader) -> Decline | None:
-    """Returns the run's decline; None if the newest evaluation is not much worse than the best."""
+    """Returns the run's decline; None if the newest evaluation is not much worse than the best, or
+    is not that of the run's result.
+    """
     best_entry = ledger.best()
     last_version, last_metrics = totals.newest_evaluation(ledger)
     if best_entry is None or last_version is None:
         return None
-    if ledger.experiment.keeps_weights:  # the global model is not the result
+    if keeps_layers(ledger.experiment) or result_version(ledger) == best_entry[0]:
         return None
     best_version = best_entry[0]
     best = _measured(ledger, best_version)

@@ -10,6 +10,7 @@ import json
 from dataclasses import dataclass, field
 from functools import cache
 
+from fluffle.aggregator.ledger.facts.result import result_version
 from fluffle.aggregator.ledger.facts.underperforming_sites import describe_outlier
 from fluffle.aggregator.ledger.reader import LedgerReader
 from fluffle.aggregator.ledger.site_results import SiteResult
@@ -95,7 +96,7 @@ def _add_results(ledger: LedgerReader, found: dict[str, Site]) -> None:
     def newest_until(version: int) -> dict[str, SiteResult]:
         return {name: one for name in found for one in ledger.site_results(name, version, 1)}
 
-    for name, result in newest_until(ledger.latest_version()).items():
+    for name, result in newest_until(result_version(ledger)).items():
         site = found[name]
         site.evaluated_version = result.version
         site.metrics = result.metrics

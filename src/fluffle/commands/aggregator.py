@@ -131,7 +131,9 @@ def aggregator(
                 outcome = service.run()
             summary = summary_of(service)
             if outcome != "stopped" and not experiment.residents:
-                _finish(run, summary, has_trained=service.coordinator is not None, is_quiet=json)
+                summary = _finish(run, summary, service.coordinator is not None, is_quiet=json)
+            elif outcome == "finished" and summary["lacks_test"]:
+                summary, _ = _saved(run, summary)
             if stay and outcome != "stopped":
                 wait_for_signal(outcome)
             elif outcome in ("finished", "aborted"):
@@ -158,21 +160,34 @@ def aggregator(
     exit_with_status(summary)
 
 
-def _finish(run: RunContext, summary: dict[str, Any], has_trained: bool, is_quiet: bool) -> None:
+def _saved(run: RunContext, summary: dict[str, Any]) -> tuple[dict[str, Any], bool]:
+    """Save and measure the result. Returns the summary with its figures, and whether it worked."""
+    from fluffle.aggregator.ledger.summary import with_result
+    from fluffle.runner.final_models import save_in_subprocess
+
+    is_saved = save_in_subprocess(run.folder, run.experiment, run.code)
+    return with_result(summary, run.folder), is_saved
+
+
+def _finish(
+    run: RunContext, summary: dict[str, Any], has_trained: bool, is_quiet: bool
+) -> dict[str, Any]:
     """End a run of simulated clients as ``fluffle run`` does: with its model and its summary."""
     from rich.console import Console
 
     from fluffle.base.logs import FORMAT
     from fluffle.monitor.terminal_display import print_summary
     from fluffle.results.clients_file import stored_names
-    from fluffle.runner.final_models import save_in_subprocess
     from fluffle.worker.engines.model_files import saved_model
 
-    is_saved = not has_trained and saved_model(run.folder) is not None
+    # A file of an earlier end may have the last version.
+    is_last = summary["result_version"] == summary["versions"] and not summary["needs_client"]
+    is_saved = not has_trained and is_last and saved_model(run.folder) is not None
     if summary["status"] == "finished" and not is_saved:
-        is_saved = save_in_subprocess(run.folder, run.experiment, run.code)
+        summary, is_saved = _saved(run, summary)
     if not is_quiet and os.environ.get(FORMAT) != "json":
         shown = summary | {"peak_rss_mb": None}  # it would lack the workers' memory
         print_summary(
             Console(highlight=False), shown, run.folder, is_saved, names=stored_names(run.folder)
         )
+    return summary

@@ -14,7 +14,7 @@ def export(
     context: typer.Context,
     folder: Path,
     kind: Annotated[str, typer.Option("--format")] = "keras",
-    version: str = "last",
+    version: str | None = None,
     out: Path | None = None,
     client: str | None = None,
     task: options.Task = None,
@@ -25,14 +25,16 @@ def export(
     kind: Weights as keras, saved_model, safetensors (PyTorch), peft (an adapter) or npz; metrics as
         csv or jsonl. Without this option, an ending of --out such as .npz chooses the format, or
         else the task's framework.
-    version: The version: last, best (the best evaluated version) or a number.
+    version: The version: last, best (the best evaluated version) or a number. Default: the
+        run's result, which is the last version, or with experiment.patience the best one.
     out: Output path. Default: in the run folder, such as model.keras.
-    client: Export this client's own model. Only for runs in which clients keep weights
-        (weights.keep).
+    client: Export this client's own model. A run in which clients keep weights (weights.keep)
+        needs this option.
     """
     from fluffle.base.logs import redirect_logs, to_stderr
     from fluffle.results import export as exports
     from fluffle.results.model_loading import SourcePaths
+    from fluffle.results.result_measurement import measure_stored_result
 
     source = context.get_parameter_source("kind")
     is_open = source is not None and source.name == "DEFAULT"
@@ -45,4 +47,6 @@ def export(
         if is_open and out is None:
             kind = exports.usual_format(folder, places)
         path = exports.export(folder, kind, version, out, client, places)
+        if version is None and task is None and kind not in ("csv", "jsonl"):
+            measure_stored_result(folder, places)
     typer.echo(path)

@@ -15,6 +15,7 @@ def show(folder: Path, json: options.OneLine = False) -> None:
     from fluffle.aggregator.ledger.experiment_and_environment import read_environments
     from fluffle.config.differences import format_value, not_defaults
     from fluffle.monitor.machine_table import machine_warnings, print_machines
+    from fluffle.monitor.result_rows import result_rows
     from fluffle.monitor.stall_diagnosis import rejected_text
     from fluffle.monitor.terminal_display import metric_rows, print_in_two_columns, status_text
     from fluffle.run_object import Run
@@ -38,6 +39,7 @@ def show(folder: Path, json: options.OneLine = False) -> None:
         ("clock", run.clock),
         ("versions", f"{summary['versions']:,}"),
         ("updates", f"{summary['updates_counted']:,} counted, {lost}"),
+        *result_rows(summary, run.folder),
         *metric_rows(summary["metrics"], run.experiment.experiment.best_by),
         *([("measured on", OF_SITES)] if summary.get("measured_on") == OF_SITES else []),
         ("time", time),

@@ -176,7 +176,7 @@ class RunData:
     epsilon: Floats
     #: What epsilon depends on: the definition of neighbouring runs, and caveats.
     privacy: dict[str, Any] | None
-    #: Shape (true classes, predicted classes); None if the last version's matrix does not exist.
+    #: Shape (true classes, predicted classes); None if the result's matrix does not exist.
     confusion: Ints | None
     #: Mean, spread and other numbers of clients' own models; empty if they have none.
     personal: Mapping[str, float]
@@ -263,7 +263,7 @@ def read_run(folder: Path, label: str, by_client: bool = False) -> RunData:
             failures=Counter(totals.failures_by_reason(ledger, _REASON)),
             epsilon=np.array([0.0, *(value for _, value in spent)] if spent else [], float),
             privacy=privacy_of(ledger),
-            confusion=_confusion(folder / CONFUSION, now.version),
+            confusion=_confusion(folder / CONFUSION, now.result_version),
             personal=summarise_own_models(ledger, now.own_models) or {},
             turns=_turns(folder / EVENTS, now.elapsed_s),
             client_names=stored_names(folder),

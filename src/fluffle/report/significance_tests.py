@@ -16,9 +16,11 @@ from fluffle.schemas.messages import VALIDATION
 
 
 def last_measured(run: RunData, metric: str) -> float | None:
-    """Returns the last value of a metric that a run has measured; None if there is none."""
-    _, values = run.evaluations.measured(metric)
-    return float(values[-1]) if len(values) else None
+    """Returns a metric of the run's result; None if it was not measured on this model."""
+    if metric in run.result.final:
+        return run.result.final[metric]
+    versions, values = run.evaluations.measured(metric)
+    return next(iter(values[versions == run.result.version].tolist()), None)
 
 
 def main_metric(runs: Sequence[RunData]) -> str:

@@ -67,6 +67,7 @@ def facts(runs: list[RunData]) -> dict[str, list[str]]:
         "folds": _folds,
         "status": _statuses,
         **({"measured on": _same(lambda run: run.measured_on)} if is_marked else {}),
+        "figures at the end": _result_versions,
         "test accuracy at the end": _last("accuracy", _percents),
         _best_of(runs): _mean(_best, _percents),
         **_chosen(runs),
@@ -206,6 +207,14 @@ def _same(text: Callable[[RunData], str]) -> Callable[[Series], str]:
 
 def _mean(value: Value, form: Form) -> Callable[[Series], str]:
     return lambda series: _spread([v for r in series.runs if (v := value(r)) is not None], form)
+
+
+def _result_versions(series: Series) -> str:
+    """Returns on which versions the results were measured, unless these are the last ones."""
+    pairs = [(run.result.version, len(run.versions.made_s) - 1) for run in series.runs]
+    if all(version in (None, last) for version, last in pairs):
+        return "–"
+    return "of version " + ", ".join(str(version) for version, _ in pairs if version is not None)
 
 
 def _last(metric: str, form: Form) -> Callable[[Series], str]:

@@ -1,6 +1,6 @@
-"""The clients' names, and the result of the last version for each client.
+"""The clients' names, and how good the run's model is for each client.
 
-The process that has the data measures the last version at the end of a run, and writes the file
+The process that has the data measures this model at the end of a run, and writes the file
 ``clients.json``. A site's result is what its policy has shared.
 
 If a run has more than 1,000 clients, Fluffle measures a sample of them.
@@ -17,21 +17,20 @@ import logging
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
-from statistics import fmean
 from typing import TYPE_CHECKING
 
+from fluffle.aggregator.ledger.client_rows import CLIENTS, EXPORTED, TEST, stored_rows
+from fluffle.aggregator.ledger.facts.personal_models import keeps_layers
 from fluffle.aggregator.ledger.facts.sites import sites
 from fluffle.aggregator.ledger.reader import LedgerReader
 from fluffle.aggregator.ledger.view import open_ledger
 from fluffle.base.durable_files import replace_file
 from fluffle.results.baselines import baselines_of
-from fluffle.results.clients_file import CLIENTS, EXPORTED, TEST, stored_rows
 from fluffle.schemas import Plan, Tensors, UserError
-from fluffle.schemas.metrics.client_spread import MEASURES
-from fluffle.schemas.metrics.criterion import metric_text
 from fluffle.tabular.rows import Row
 
 if TYPE_CHECKING:
+    from fluffle.results.export import VersionWeights
     from fluffle.worker.training.interface import LocalTrainer
 
 _log = logging.getLogger(__name__)
@@ -40,10 +39,10 @@ _log = logging.getLogger(__name__)
 def save_client_results(
     folder: Path, code: Path | None, unasked: bool, always: bool = False
 ) -> None:
-    """Store the clients' names, and their results of the last version. If that fails, only log the
+    """Store the clients' names, and their results of the run's model. If that fails, only log the
     reason.
 
-    unasked: whether clients with their own test examples or weights are measured even without
+    unasked: whether clients with their own test examples are measured even without
     ``evaluation.by_client``. always: whether all clients are.
     """
     from fluffle.results.export import read_weights
@@ -57,28 +56,29 @@ def save_client_results(
             is_natural = plan.partition.kind == "natural"
             is_wanted = always or plan.evaluation.by_client
             may_measure = unasked and plan.evaluation.every_updates
-            measures_own = ledger.experiment.keeps_weights and (is_wanted or may_measure)
+            is_evaluated = is_wanted or plan.evaluation.every_updates
+            measures_own = keeps_layers(ledger.experiment) and is_evaluated
             if not (plan.task.clients and (is_natural or is_wanted or measures_own)):
                 return
-            last = read_weights(ledger, "last")
+            result = read_weights(ledger)
         task = load_task(plan)
         with users_code(task):
             names = client_names(task)
         rows: dict[int, Row] = {client: {"name": name} for client, name in enumerate(names)}
         with users_code(task):
             if measures_own:
-                _add_exported(rows, folder, make_trainer(plan), last.tensors)
+                _add_exported(rows, folder, make_trainer(plan), result)
             elif is_wanted or (may_measure and is_natural and has_own_tests(task)):
-                each = measure_clients(make_trainer(plan), last.tensors, last.version)
+                each = measure_clients(make_trainer(plan), result.tensors, result.version)
                 for client, metrics in each.items():
-                    rows.setdefault(client, {}).update(_columns(metrics, last.version))
+                    rows.setdefault(client, {}).update(_columns(metrics, result.version))
         replace_file(folder / CLIENTS, json.dumps(rows) + "\n", durable=False)
     except (UserError, OSError) as error:
         _log.warning("The results of each client were not saved: %s", error)
 
 
 def _add_exported(
-    rows: dict[int, Row], folder: Path, trainer: LocalTrainer, weights: Tensors
+    rows: dict[int, Row], folder: Path, trainer: LocalTrainer, weights: VersionWeights
 ) -> None:
     """Measure each client's model as an export writes it. A client has measured its kept weights
     only with the shared weights of its own training, which may fit them much better.
@@ -93,18 +93,9 @@ def _add_exported(
     with open_ledger(folder) as ledger:
         for client in measured_clients(trainer.task).tolist():
             with suppress(UserError):  # the client has not trained, or its state is elsewhere
-                found = trainer.evaluate_own(weights, state_of(ledger, str(client)), client)
-                columns = {EXPORTED + name: one for name, one in defined_metrics(found).items()}
-                rows.setdefault(client, {}).update(columns)
-    for name in MEASURES:
-        if values := [row[EXPORTED + name] for row in rows.values() if EXPORTED + name in row]:
-            _log.info(
-                f"The clients' exported models, which have the last version's shared weights, have "
-                f"the test {name} {metric_text(name, fmean(values))} on average ({EXPORTED}{name} "
-                f"in run.clients). The run's {name} was measured right after each client's "
-                "training, before the aggregation."
-            )
-            return
+                found = trainer.evaluate_own(weights.tensors, state_of(ledger, str(client)), client)
+                measured = defined_metrics(found) | {"version": weights.version}
+                rows.setdefault(client, {}).update({EXPORTED + n: v for n, v in measured.items()})
 
 
 def has_results_by_client(folder: Path) -> bool:

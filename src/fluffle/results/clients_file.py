@@ -1,4 +1,4 @@
-"""Reads a run's ``clients.json``, which has the clients' names and results."""
+"""The clients' names in a run's ``clients.json``."""
 
 from __future__ import annotations
 
@@ -6,33 +6,13 @@ import json
 import logging
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any
 
+from fluffle.aggregator.ledger.client_rows import CLIENTS, stored_rows
 from fluffle.aggregator.ledger.reader import LedgerReader
 from fluffle.base.durable_files import replace_file
 from fluffle.base.errors import printable
-from fluffle.schemas import UserError
-from fluffle.tabular.rows import Row
 
 _log = logging.getLogger(__name__)
-
-CLIENTS = "clients.json"
-#: The beginning of the names of the global model's results.
-TEST = "test_"
-#: The same for a client's kept weights together with the last version's shared weights.
-EXPORTED = "exported_"
-
-
-def stored_rows(folder: Path) -> dict[str, Row]:
-    """Returns the rows by the clients' numbers."""
-    path = folder / CLIENTS
-    try:
-        rows: Any = json.loads(path.read_text(encoding="utf-8"))
-        return {client: dict(row) for client, row in rows.items()}
-    except FileNotFoundError:
-        return {}
-    except (OSError, ValueError, TypeError, AttributeError):
-        raise UserError(f"{path} is damaged. Remove the file.") from None
 
 
 def save_names(folder: Path, names: Sequence[str]) -> None:

@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from fluffle.results.export import CONFUSION, _has_test_examples
+from fluffle.results.export import CONFUSION, has_test_examples
 from fluffle.results.model_loading import last_stage
 from fluffle.schemas import Plan, Tensors, UserError
 from fluffle.worker.engines.registry import make_trainer
@@ -34,7 +34,7 @@ def measured_counts(folder: Path, plan: Plan, weights: Tensors) -> NDArray[Any]:
     trainer = make_trainer(plan)
     if not isinstance(trainer, ModelTrainer):
         raise UserError("an ArrayTask shows Fluffle no outputs")
-    if not _has_test_examples(task, last_stage(folder).data.parts.get("test()")):
+    if not has_test_examples(task, last_stage(folder).data.parts.get("test()")):
         raise UserError("test() does not return the run's examples. Name them in fl.load's data=")
     counter = ConfusionCounter()
     with users_code(task):

@@ -22,13 +22,17 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fluffle.aggregator.ledger.facts.history import history
+from fluffle.aggregator.ledger.facts.personal_models import only_clients_have_models
+from fluffle.aggregator.ledger.facts.result import lost_best, lost_best_warning, result_version
 from fluffle.aggregator.ledger.reader import LedgerReader
 from fluffle.aggregator.ledger.view import open_ledger
 from fluffle.aggregator.strategies.base import model_of
+from fluffle.base.command_lines import shell_command
+from fluffle.base.logs import warn
 from fluffle.base.memory import release_memory
 from fluffle.base.output_files import check_output_file, explain_os_errors
 from fluffle.base.sizes import human_bytes
-from fluffle.results.clients_file import EXPORTED, number_of
+from fluffle.results.clients_file import number_of
 from fluffle.results.model_loading import (
     SourcePaths,
     encoding_of_run,
@@ -47,7 +51,15 @@ from fluffle.schemas.metadata.table_encoding import ENCODING_SUFFIX, Encoding
 from fluffle.schemas.tensors import FROZEN, model_groups
 from fluffle.schemas.weights.client_states import unpack_state
 from fluffle.tabular.csv import as_csv
-from fluffle.worker.engines.model_files import ADAPTER, ADAPTER_CONFIG, BEST, saves_trained
+from fluffle.worker.engines.model_files import (
+    ADAPTER,
+    ADAPTER_CONFIG,
+    BEST,
+    SHARED,
+    TRAINED,
+    model_names,
+    saves_trained,
+)
 from fluffle.worker.services.client_state_store import STATES, ClientStates
 from fluffle.worker.tasks.named_arrays import to_user_arrays, write_npz
 
@@ -60,8 +72,10 @@ if TYPE_CHECKING:
 _log = logging.getLogger(__name__)
 
 Format = Literal["keras", "saved_model", "safetensors", "peft", "npz", "csv", "jsonl"]
-#: The last version's confusion matrix, saved with its model's file for the report.
+#: The result's confusion matrix, saved with its model's file for the report.
 CONFUSION = "confusion.json"
+#: Stands in the place of the model's file if only clients have models.
+_NO_MODEL = "model.txt"
 #: From so many bytes on, a model's file is worth a hint.
 _LARGE = 100_000_000
 _SUFFIX = {
@@ -79,8 +93,8 @@ class VersionWeights:
 
     folder: Path
     version: int
-    #: The run's newest version.
-    last: int
+    #: Whether this version is the run's result.
+    is_result: bool
     tensors: Tensors
     experiment: Experiment
 
@@ -103,16 +117,20 @@ def usual_format(folder: Path, places: SourcePaths) -> str:
     with suppress(UserError), plan_of_run(folder, places) as plan:
         kind = task_class(plan.task.name, plan.code)
         if issubclass(kind, TorchTask):
-            return "peft" if (folder / ADAPTER).is_dir() else "safetensors"
+            return "peft" if _has_adapter(folder) else "safetensors"
         if issubclass(kind, ArrayTask) and kind.model is ArrayTask.model:
             return "npz"
     return "keras"
 
 
+def _has_adapter(folder: Path) -> bool:
+    return any((folder / name).is_dir() for name in (ADAPTER, f"{SHARED}-{ADAPTER}"))
+
+
 def export(
     folder: Path,
     kind: str,
-    version: str,
+    version: str | None,
     out: Path | None,
     client: str | None = None,
     places: SourcePaths = SourcePaths(),  # noqa: B008 frozen
@@ -120,15 +138,15 @@ def export(
     """Write the model of a version, or the metrics of all versions, to a file or folder. Returns
     the path of this file or folder.
 
-    kind: a ``Format``; version: "last", "best" or a number. client: add the weights that this
-    client keeps, if clients keep weights.
+    kind: a ``Format``; version: as for ``read_weights``. client: add the weights that this client
+    keeps, if clients keep weights.
     """
     if kind not in get_args(Format):
         raise UserError(f"--format {kind}: choose {', '.join(get_args(Format))}")
     if kind == "keras" and (meant := format_of(out)) != kind:
         raise UserError(f"--out {out} is no name of a Keras file. Use --format {meant}.")
     metrics = kind in ("csv", "jsonl")
-    if metrics and (version != "last" or client is not None):
+    if metrics and (version not in (None, "last") or client is not None):
         option = "--version" if client is None else "--client"
         raise UserError(
             f"{option} is only for weights, but --format {kind} writes the metrics of all "
@@ -145,7 +163,9 @@ def export(
             weights = read_weights(ledger, version)
             client = None if client is None else number_of(ledger, client)
             state = None if client is None else state_of(ledger, client)
-            name = {"last": "model", "best": "best"}.get(version, f"version-{version}")
+            if client is None and kind != "npz":
+                check_has_model(ledger)
+            name = _stem(version, weights, client is None and only_clients_have_models(ledger))
             name += "" if client is None else f"-of-client-{client}"
             name += _SUFFIX[kind]
             path = out or folder / (ADAPTER if name == "model-adapter" else name)
@@ -171,14 +191,34 @@ def export(
                     facts = facts_without_sites(plan)
             _write_names(path, weights, facts)
             _write_encoding(path, facts.table_encoding if facts else None)
-    if client is not None and weights.experiment.keeps_weights:
-        _log.info(
-            f"{path.name} has the weights that the client keeps, and the shared weights of version "
-            f"{weights.version}. The run's results were measured with other shared weights: those "
-            "right after the client's training. For the last version, run.clients has the results "
-            f"of the exported models, such as {EXPORTED}loss."
-        )
     return path
+
+
+def _stem(version: str | None, weights: VersionWeights, is_shared: bool) -> str:
+    """Returns the stem of an export's file. Only the run's result is called ``model``."""
+    if version is None or (version == "last" and weights.is_result):
+        return SHARED if is_shared else "model"
+    stem = f"version-{version}" if version.isdecimal() else version
+    return f"{SHARED}-{stem}" if is_shared else stem
+
+
+def check_has_model(ledger: LedgerReader) -> None:
+    """Raises: UserError if only the clients have models, so that one of them must be named."""
+    if only_clients_have_models(ledger):
+        raise UserError(_how_to_get_own_model(ledger))
+
+
+def _how_to_get_own_model(ledger: LedgerReader) -> str:
+    if not ledger.experiment.task.clients:
+        return (
+            "Each site has its own model, so the run has none for all. Use the model that a site "
+            "has stored. For only the shared weights, use the format npz, or run.weights()."
+        )
+    command = shell_command("export", ledger.folder, "--client", "NAME")
+    return (
+        f"Each client has its own model, so name a client: {command}. In Python, pass client=, as "
+        "in run.model_of(client=NAME). run.clients has the names."
+    )
 
 
 def _may_be_adapter(folder: Path) -> None:
@@ -204,9 +244,12 @@ def _say_where_test_is_missing(rows: Sequence[dict[str, Any]]) -> None:
         )
 
 
-def read_weights(ledger: LedgerReader, version: str) -> VersionWeights:
-    """Returns a version's weights. Raises: UserError if the run folder no longer has them."""
-    wanted = _version(ledger, version)
+def read_weights(ledger: LedgerReader, version: int | str | None = None) -> VersionWeights:
+    """Returns a version's weights. Raises: UserError if the run folder no longer has them.
+
+    version: "last", "best" or a number. Default: the run's result.
+    """
+    wanted = _version(ledger, None if version is None else str(version))
     newest = ledger.latest_version()
     if wanted > newest:
         raise UserError(f"there is no version {wanted} in {ledger.folder}: the last is {newest}")
@@ -223,7 +266,8 @@ def read_weights(ledger: LedgerReader, version: str) -> VersionWeights:
             f"{ledger.folder} has no model, because its Flower app has its own loop. Let the app "
             "save its result."
         )
-    return VersionWeights(ledger.folder, wanted, newest, tensors, ledger.experiment)
+    is_result = wanted == result_version(ledger)
+    return VersionWeights(ledger.folder, wanted, is_result, tensors, ledger.experiment)
 
 
 def save_models(folder: Path, code: Path | None = None) -> None:
@@ -235,9 +279,10 @@ def save_models(folder: Path, code: Path | None = None) -> None:
 
 
 def write_models(folder: Path, code: Path | None) -> None:
-    """At the end of a run, save the last version as ``model.keras`` and the best as ``best.keras``.
+    """At the end of a run, save its result as ``model.keras`` and the best as ``best.keras``.
     The files of a TorchTask end in ``.safetensors``, and those of an ArrayTask in ``.npz``. With
-    ``training.save``, they have other names. Raises: UserError, OSError.
+    ``training.save``, they have other names. If only the clients have models, ``shared.keras`` has
+    what they share. Raises: UserError, OSError.
 
     code: the folder of the experiment's files. Default: ``FLUFFLE_TASK``.
     """
@@ -246,34 +291,51 @@ def write_models(folder: Path, code: Path | None) -> None:
 
     with open_ledger(folder) as ledger:
         plan = Plan.of(ledger.experiment, "delta", code=code)
-        last = read_weights(ledger, "last")
-        best = None if ledger.best() is None else read_weights(ledger, "best")
+        result = read_weights(ledger)
+        no_model = _how_to_get_own_model(ledger) if only_clients_have_models(ledger) else None
+        found = None if no_model else ledger.best()
+        best = None if found is None else read_weights(ledger, found[0])
     task = load_task(plan)
     engine = engine_for(plan)
     write = partial(_write_version, engine, task, plan)
-    last_file = folder / f"model{engine.suffix}"
+    file = folder / f"{SHARED if no_model else 'model'}{engine.suffix}"
     best_file = folder / f"best{engine.suffix}"
     is_whole = not saves_trained(plan, task)
     if is_whole:
         with users_code(task):
-            write(last_file, last)
-        _say_if_mostly_frozen(plan, last_file, last)
+            write(file, result, is_model=not no_model)
+        _say_if_mostly_frozen(plan, file, result)
+    replaced = [f"model{engine.suffix}", best_file.name] if is_whole else []
     if not is_whole or task._fluffle.adds_adapter(task):
+        names = (*model_names(best=False), *model_names(best=True))
+        replaced += [name for name in names if TRAINED in name or ADAPTER in name]
         with users_code(task):
-            _write_trained(engine, plan, last, best)
-    _write_names(last_file, last, last_stage(folder).data.of_model, task)
+            _write_trained(engine, plan, result, best, is_model=not no_model)
+    if no_model:
+        _replace_model_files(folder, replaced, no_model)
+    _write_names(file, result, last_stage(folder).data.of_model, task)
     encoding = encoding_of_run(folder, plan, task)
-    _write_encoding(last_file, encoding)
+    _write_encoding(file, encoding)
     if encoding is not None and is_whole and engine is TORCH:
-        store_module(folder, engine.model(plan, last.tensors))
+        store_module(folder, engine.model(plan, result.tensors))
     if best is not None:
         _write_encoding(best_file, encoding)
-    if is_whole and best is not None and best.version == last.version:
-        shutil.copyfile(last_file, best_file)
+    if is_whole and best is not None and best.is_result:
+        shutil.copyfile(file, best_file)
     elif is_whole and best is not None:
-        release_memory()  # the last version's model refers to itself, so it is still there
+        release_memory()  # the result's model refers to itself, so it is still there
         with users_code(task):
-            write(best_file, best)
+            write(best_file, best, is_model=False)
+
+
+def _replace_model_files(folder: Path, names: Sequence[str], line: str) -> None:
+    """An earlier end of the run may have saved the shared weights as if they were a model."""
+    for path in (folder / name for name in names):
+        if path.is_dir():
+            shutil.rmtree(path)
+        else:
+            path.unlink(missing_ok=True)
+    (folder / _NO_MODEL).write_text(line + "\n", encoding="utf-8", errors="replace")
 
 
 def _say_if_mostly_frozen(plan: Plan, file: Path, weights: VersionWeights) -> None:
@@ -286,15 +348,20 @@ def _say_if_mostly_frozen(plan: Plan, file: Path, weights: VersionWeights) -> No
         )
 
 
-def _version(ledger: LedgerReader, text: str) -> int:
+def _version(ledger: LedgerReader, text: str | None) -> int:
+    last = ledger.latest_version()
+    if text in (None, "last") and last < 0:
+        raise UserError(f"{ledger.folder} has no version yet")
+    if text is None:
+        return result_version(ledger)
     if text == "last":
-        if ledger.latest_version() < 0:
-            raise UserError(f"{ledger.folder} has no version yet")
-        return ledger.latest_version()
+        return last
     if text == "best":
         best = ledger.best()
         if best is None:
             raise UserError(f"{ledger.folder} has no evaluated version with stored weights")
+        if (lost := lost_best(ledger)) is not None:
+            warn(_log, lost_best_warning(lost))
         return best[0]
     if not text.isdecimal():
         raise UserError(f"--version {text}: choose last, best or a number")
@@ -361,27 +428,31 @@ def _write_encoding(model: Path, encoding: Encoding | None) -> None:
 
 
 def _write_version(
-    engine: Engine, task: Task, plan: Plan, path: Path, weights: VersionWeights
+    engine: Engine, task: Task, plan: Plan, path: Path, weights: VersionWeights, is_model: bool
 ) -> None:
-    """Write a model's file with the task that this process has trained."""
+    """Write a model's file with the task that this process has trained.
+
+    is_model: whether this is the run's model, which gets further files.
+    """
     model = engine.model_for_folder(plan, weights.tensors)
     engine.save(model, plan, path)
-    if weights.version == weights.last:
-        task._fluffle.save(task, model, path.parent)
+    if not is_model:
+        return
+    task._fluffle.save(task, model, path.parent)
     if not engine.uses_keras:
         model = None  # the engine's trainer builds its own, and two may not fit into memory
-    if weights.version == weights.last:
-        _write_counts(engine.confusion(model, plan, weights.tensors), weights)
+    _write_counts(engine.confusion(model, plan, weights.tensors), weights)
 
 
 def _write_trained(
-    engine: Engine, plan: Plan, last: VersionWeights, best: VersionWeights | None
+    engine: Engine, plan: Plan, result: VersionWeights, best: VersionWeights | None, is_model: bool
 ) -> None:
-    engine.save_trained(plan, last.tensors, None, last.folder)
+    engine.save_trained(plan, result.tensors, None, result.folder, "" if is_model else f"{SHARED}-")
     if best is not None:
         engine.save_trained(plan, best.tensors, None, best.folder, BEST)
-    model = engine.model(plan, last.tensors) if engine.uses_keras else None
-    _write_counts(engine.confusion(model, plan, last.tensors), last)
+    if is_model:
+        model = engine.model(plan, result.tensors) if engine.uses_keras else None
+        _write_counts(engine.confusion(model, plan, result.tensors), result)
 
 
 def _write_model(
@@ -399,7 +470,7 @@ def _write_model(
         engine = engine_of_run(weights.folder, plan, places)
         is_torch = engine.suffix == _SUFFIX["safetensors"]
         if is_torch != (kind in ("safetensors", "peft")):
-            usual = "peft" if (weights.folder / ADAPTER).is_dir() else "safetensors"
+            usual = "peft" if _has_adapter(weights.folder) else "safetensors"
             has = f"a PyTorch model. Use --format {usual}" if is_torch else "no TorchTask"
             raise UserError(f"--format {kind}: the run in {weights.folder} has {has}.")
         task = task_of(plan)
@@ -421,7 +492,7 @@ def _write_model(
         facts = description.parts.get("test()")
         with nullcontext() if task is None else users_code(task):
             save(model, plan, path, facts and facts.inputs)
-        if task is not None and state is None and _has_test_examples(task, facts):
+        if task is not None and state is None and has_test_examples(task, facts):
             with users_code(task):
                 _write_confusion(model, plan, weights)
             if not description.parts:  # an earlier release, or an aggregator without data
@@ -431,7 +502,7 @@ def _write_model(
         _write_encoding(path, encoding_of_run(weights.folder, plan, task))
 
 
-def _has_test_examples(task: Task, facts: ExampleFacts | None) -> bool:
+def has_test_examples(task: Task, facts: ExampleFacts | None) -> bool:
     """Returns whether the task can read test examples, and whether they are those of the run."""
     from fluffle.worker.data.fingerprints import facts_of
     from fluffle.worker.tasks.task import examples_of
@@ -445,7 +516,7 @@ def _has_test_examples(task: Task, facts: ExampleFacts | None) -> bool:
 def _write_confusion(model: keras.Model, plan: Plan, weights: VersionWeights) -> None:
     from fluffle.worker.training.confusion_matrix import confusion
 
-    if weights.version == weights.last:
+    if weights.is_result:
         _write_counts(confusion(model, plan), weights)
 
 

@@ -5,7 +5,7 @@ A model that the user passes comes first. A PyTorch model comes from the task, o
 
 1. ``architecture.json``, which a run stores if its model has only Keras's own layers;
 2. the task's ``model()``, which may read the data;
-3. ``model.keras``, which a run saves at its end.
+3. ``model.keras`` or ``shared.keras``, which a run saves at its end.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ from fluffle.results.torch_module import MODULE, module_with
 from fluffle.schemas import Plan, Tensors, UserError
 from fluffle.schemas.metadata.provenance import ProvenanceStage
 from fluffle.schemas.metadata.table_encoding import Encoding
-from fluffle.worker.engines.model_files import saved_model
+from fluffle.worker.engines.model_files import SHARED, saved_model, saved_shared
 
 if TYPE_CHECKING:
     import keras
@@ -198,13 +198,13 @@ def engine_of_run(folder: Path, plan: Plan, places: SourcePaths) -> Engine:
     try:
         own = engine_of_class(task_class(plan.task.name, plan.code))
     except UserError as error:
-        saved = saved_model(folder)
+        saved = saved_model(folder) or saved_shared(folder)
         is_torch = saved.suffix in _LOADERS if saved else not hasattr(places.model, "get_weights")
         if is_torch and _has_module(folder, places):
             return TORCH
         if is_torch and saved:
             raise UserError(
-                f"{_why_not_built(plan, error)} The last version is in {saved}, for "
+                f"{_why_not_built(plan, error)} Its weights are in {saved}, for "
                 f"{_LOADERS[saved.suffix]}."
             ) from error
         own = None
@@ -281,7 +281,9 @@ def keras_model(
 
     def from_file() -> keras.Model:
         module = sys.modules.get(type(task).__module__) if task is not None else None
-        return architecture.model_in(folder / "model.keras", vars(module) if module else {})
+        shared = folder / f"{SHARED}.keras"
+        file = shared if shared.exists() else folder / "model.keras"
+        return architecture.model_in(file, vars(module) if module else {})
 
     model = None if places.accept_changes else from_stored(from_architecture)
     if model is not None:

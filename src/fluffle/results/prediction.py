@@ -36,7 +36,6 @@ def predictions(
     state: Tensors | None = None, **form: Any,
 ) -> Any:  # fmt: skip
     """Returns the outputs for a table. Call it inside ``plan_of_run``."""
-    _check_client(plan, state)
     facts = last_stage(folder).data.of_model
     is_of_script = plan.task.name.startswith(f"{HERE}:")
     task = task_of(plan) if is_of_script or (facts and facts.columns) else load_task(plan)
@@ -124,17 +123,6 @@ def generation(
         raise UserError("generate needs a run of language_task. For other tasks, use run.model.")
     if task.material.classes:
         raise UserError("this model is a classifier, and writes no text. Use run.predict.")
-    _check_client(plan, state)
     model = run_model(folder, plan, places, weights, state)
     with users_code(task):
         return generate_text(model, task.material, prompt, **options)
-
-
-def _check_client(plan: Plan, state: Tensors | None) -> None:
-    """Raises: UserError if only the clients have a trained model, and none is chosen."""
-    if state is None and plan.weights is not None and plan.weights.keep:
-        remedy = "Choose a client with client=, as run.clients names it."
-        raise UserError(
-            "with weights.keep, each client has its own model, and the shared one lacks what they "
-            f"have kept. {remedy if plan.task.clients else 'Use the model that a site has stored.'}"
-        )

@@ -24,6 +24,7 @@ from pathlib import Path
 
 import numpy as np
 
+from fluffle.aggregator.ledger.client_rows import TEST, stored_rows
 from fluffle.aggregator.ledger.facts.history import TRAIN
 from fluffle.aggregator.ledger.facts.personal_models import (
     Metrics,
@@ -31,9 +32,9 @@ from fluffle.aggregator.ledger.facts.personal_models import (
     summarise_own_models,
     with_own_models,
 )
+from fluffle.aggregator.ledger.facts.totals import newest_evaluation
 from fluffle.aggregator.ledger.reader import LedgerReader
 from fluffle.aggregator.ledger.view import measured_on, open_ledger, read_run_facts
-from fluffle.results.clients_file import TEST, stored_rows
 from fluffle.schemas import UserError
 from fluffle.schemas.messages import VALIDATION
 from fluffle.schemas.metrics.client_spread import (
@@ -60,15 +61,13 @@ class ScopedResult:
     #: What ``accuracy`` and ``loss`` describe.
     measured_on: str
     by_version: Mapping[int, Metrics]
+    #: The metrics of the run's result, and the version on which they were measured.
+    final: Metrics
+    version: int | None
     #: How many clients have no own model that was measured.
     missing_clients: int = 0
     #: The first version whose metrics stand for all clients; None if too few have ever trained.
     complete_from: int | None = 0
-
-    @property
-    def last(self) -> Metrics:
-        """The metrics of the newest evaluated version."""
-        return self.by_version[max(self.by_version)] if self.by_version else {}
 
     @property
     def has_curve(self) -> bool:
@@ -113,25 +112,28 @@ def result_of(ledger: LedgerReader, by_client: bool = False) -> ScopedResult:
     """Returns the run's result. by_client: whether to use that measure, if the run has it."""
     now = read_run_facts(ledger)
     stored = {version: json.loads(text) for version, text, *_ in ledger.evaluations()}
+    newest, again = newest_evaluation(ledger)
+    if newest is not None:  # the last version may have been evaluated twice
+        stored[newest] = again
     by_version = with_own_models(ledger, stored)
-    if now.evaluated_version is not None:  # the last version may have been evaluated twice
-        by_version[now.evaluated_version] = now.metrics
+    final, version = now.metrics, now.evaluated_version
     measure = measured_on(ledger, now)
     own = now.own_models.summary
-    if by_client and measure == OF_GLOBAL and by_version:
-        last = max(by_version)
-        of_clients = {v: _of_clients(metrics, bool(own)) for v, metrics in by_version.items()}
-        of_clients[last] = of_clients[last] or _of_clients_file(ledger.folder, last)
-        if of_clients[last]:
+    if by_client and measure == OF_GLOBAL and version is not None:
+        found = _of_clients(final, bool(own)) or _of_clients_file(ledger.folder, version)
+        if found:
             measure = OF_OWN if own else OF_GLOBAL_BY_CLIENT
-            by_version = {v: _judged_by(of_clients[v], one) for v, one in by_version.items()}
+            final = _judged_by(found, final)
+            by_version = {
+                v: _judged_by(_of_clients(one, bool(own)) or (found if v == version else {}), one)
+                for v, one in by_version.items()
+            }
     if measure != OF_OWN:
-        return ScopedResult(measure, by_version)
+        return ScopedResult(measure, by_version, final, version)
     clients = now.experiment.task.clients
     later = first_versions(ledger)[math.ceil(_ENOUGH * clients) - 1 :]
-    return ScopedResult(
-        measure, by_version, clients - int(own["clients"]), min(later, default=None)
-    )
+    missing = clients - int(own["clients"])
+    return ScopedResult(measure, by_version, final, version, missing, min(later, default=None))
 
 
 def are_comparable(measures: Iterable[str]) -> bool:
@@ -196,7 +198,7 @@ def _client_caveats(results: Mapping[Path, ScopedResult], needs_curves: bool) ->
             "A curve of own models shows only the clients that have trained so far. A target "
             f"counts as reached only after {_ENOUGH:.0%} of them have."
         )
-    of_clients = [result.last for result in results.values() if result.measured_on in BY_CLIENT]
+    of_clients = [result.final for result in results.values() if result.measured_on in BY_CLIENT]
     names = {name for metrics in of_clients for name in metrics} - {*MEASURES}
     if others := sorted(
         n for n in names if not n.startswith((CLIENT, GLOBAL, PERSONAL, VALIDATION))

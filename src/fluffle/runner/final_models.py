@@ -43,7 +43,9 @@ def save_in_subprocess(folder: Path, experiment: Experiment, code: Path) -> bool
 def _save(experiment: Experiment, folder: str) -> Answer:
     from fluffle.results.client_results import save_client_results
     from fluffle.results.export import write_models
+    from fluffle.results.result_measurement import measure_result
 
     write_models(Path(folder), default_code_folder())
     save_client_results(Path(folder), default_code_folder(), unasked=True)
+    measure_result(Path(folder), default_code_folder())
     return {}, {}

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 from fluffle.aggregator.ledger.disk import is_disk_error, write_error
 from fluffle.aggregator.ledger.experiment_and_environment import record_device
-from fluffle.aggregator.ledger.summary import stored_summary
+from fluffle.aggregator.ledger.summary import stored_summary, with_result
 from fluffle.aggregator.run_context import RunContext
 from fluffle.aggregator.service import AggregatorService
 from fluffle.base.signals import stop_on_signal
@@ -25,6 +25,7 @@ from fluffle.plugins.registry import FOLDER, preserve_env_var
 from fluffle.results.client_results import save_client_results
 from fluffle.results.clients_file import save_names
 from fluffle.results.export import save_models
+from fluffle.results.result_measurement import measure_result
 from fluffle.results.run_folders import NODE, locked, read_summary, save_summary
 from fluffle.runner.peak_memory import MemoryWatch
 from fluffle.runner.placement import Placement
@@ -98,6 +99,8 @@ def run_here(
         if shared is None:
             save_models(folder, run.code)
         save_client_results(folder, run.code, unasked=shared is None)
+        measure_result(folder, run.code)
+        summary = with_result(summary, folder)
         shutil.rmtree(folder / NODE, ignore_errors=True)  # only needed to resume
         summary["peak_rss_mb"] = memory.peak_mb
     if virtual is None:

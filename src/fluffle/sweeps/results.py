@@ -426,11 +426,11 @@ def _read(folder: Path, target: float | None, by_client: bool) -> RunResults:
         measured = result_of(ledger, by_client)
         spent = {} if target is None else _at(ledger, measured, target)
         experiment = without_site_scales(ledger.experiment)
-        last = history(ledger, ledger.latest_version() - 1)[-1]
+        last = history(ledger, summary["result_version"] - 1)[0]
     fold = {FOLD: experiment.task.fold or 0} if experiment.task.folds else {}
     result: Row = {"seed": experiment.experiment.seed, **fold, "status": summary["status"]}
-    of_clients = {name: v for name, v in measured.last.items() if name.startswith(CLIENT)}
-    result |= _beside_own_columns({n: v for n, v in measured.last.items() if n not in of_clients})
+    of_clients = {name: v for name, v in measured.final.items() if name.startswith(CLIENT)}
+    result |= _beside_own_columns({n: v for n, v in measured.final.items() if n not in of_clients})
     result |= of_clients
     result |= {name: summary[name] for name in _COUNTS}
     result["rejected"] = sum(summary["updates_rejected"].values())

@@ -6,11 +6,13 @@ import logging
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field
+from pathlib import Path
 
 from fluffle.aggregator.ledger.view import open_ledger
 from fluffle.aggregator.run_context import RunContext
 from fluffle.base import logs
 from fluffle.results.client_results import save_client_results
+from fluffle.results.result_measurement import is_unmeasured, measure_result
 from fluffle.results.result_scope import are_compared_by_client, result_of
 from fluffle.schemas import UserError
 from fluffle.schemas.metrics.client_spread import OF_GLOBAL
@@ -116,17 +118,17 @@ def check_ended(runs: Iterable[RunContext], slots: int) -> None:
 
 
 def measure_by_client(runs: Sequence[RunContext], slots: int) -> None:
-    """If some of these ended runs have own models, measure the others' last versions by client."""
+    """Measure what the table needs of these ended runs: a result that has no test figures yet, and,
+    if some runs have own models, the others' results by client.
+    """
     from fluffle.runner.launch import reuse_task
     from fluffle.runner.placement import Placement
     from fluffle.worker.checks import logger
 
-    if not are_compared_by_client([run.folder for run in runs]):
-        return
+    compares = are_compared_by_client([run.folder for run in runs])
     for run in runs:
-        with open_ledger(run.folder) as ledger:
-            result = result_of(ledger, by_client=True)
-        if result.measured_on != OF_GLOBAL or not result.last or run.experiment.residents:
+        by_client = compares and not run.experiment.residents and _lacks_clients(run.folder)
+        if not (by_client or is_unmeasured(run.folder)):
             continue
         try:
             with (
@@ -134,9 +136,17 @@ def measure_by_client(runs: Sequence[RunContext], slots: int) -> None:
                 logs.silence_logger(logger.log),
                 reuse_task(run, Placement(slots=slots)),
             ):
-                save_client_results(run.folder, run.code, unasked=True, always=True)
+                measure_result(run.folder, run.code)
+                if by_client:
+                    save_client_results(run.folder, run.code, unasked=True, always=True)
         except UserError as error:
-            logs.warn(_log, "%s was not measured by client: %s", run.folder.name, error)
+            logs.warn(_log, "%s was not measured for the table: %s", run.folder.name, error)
+
+
+def _lacks_clients(folder: Path) -> bool:
+    with open_ledger(folder) as ledger:
+        result = result_of(ledger, by_client=True)
+    return result.measured_on == OF_GLOBAL and bool(result.final)
 
 
 @contextmanager

@@ -12,6 +12,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from fluffle.aggregator.ledger.facts.personal_models import summarise_own_models
+from fluffle.aggregator.ledger.facts.result import result_evaluation
 from fluffle.aggregator.ledger.facts.totals import counted_by_version, newest_evaluation
 from fluffle.aggregator.ledger.view import open_ledger
 from fluffle.aggregator.strategies.evaluation_score import decision_metrics, score_of
@@ -51,14 +52,14 @@ def check_validates(experiment: Experiment, chooser: str) -> None:
 
 
 def score(folder: Path, chooser: str = "halving") -> float | None:
-    """Returns a run's last score on validation examples (larger is better); None if it failed.
+    """Returns the result's score on validation examples (larger is better); None after a failure.
 
     Raises: UserError if the run measured nothing on validation examples.
     """
     if status_of(folder) not in DONE:
         return None
     with open_ledger(folder) as ledger:
-        _, metrics = newest_evaluation(ledger)
+        _, metrics = result_evaluation(ledger)
         best_by = ledger.best_by
         if summarise_own_models(ledger):
             warn(

@@ -13,12 +13,12 @@ from statistics import fmean, median_high
 
 from pydantic import TypeAdapter, ValidationError
 
+from fluffle.aggregator.ledger.client_rows import stored_rows
 from fluffle.aggregator.ledger.view import open_ledger, read_run_meta
 from fluffle.aggregator.strategies.evaluation_score import decision_metrics, score_of
 from fluffle.base.durable_files import replace_file
 from fluffle.base.output_files import explain_os_errors
 from fluffle.config.differences import differences, format_value, not_defaults, without_site_scales
-from fluffle.results.clients_file import stored_rows
 from fluffle.results.code_variants import variants_of
 from fluffle.schemas import Experiment, UserError
 from fluffle.schemas.metrics.criterion import criterion_of

@@ -7,11 +7,11 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
 
+from fluffle.aggregator.ledger.client_rows import stored_rows
 from fluffle.aggregator.ledger.facts.epsilon import privacy_of
 from fluffle.aggregator.ledger.facts.patient_privacy import protects_groups, releases_by_client
 from fluffle.aggregator.ledger.view import open_ledger
 from fluffle.organiser.study_table.model_selection import ChosenSettings
-from fluffle.results.clients_file import stored_rows
 from fluffle.schemas.privacy_accounting import Gaussian, epsilon_of
 
 

@@ -14,7 +14,7 @@ import torch
 from fluffle.base.errors import describe, requires_extra
 from fluffle.base.logs import warn
 from fluffle.schemas import Plan, Tensors, UserError
-from fluffle.worker.engines.model_files import ADAPTER, BEST, TRAINED
+from fluffle.worker.engines.model_files import ADAPTER, TRAINED
 from fluffle.worker.engines.torch.model import peft_adapters
 from fluffle.worker.engines.torch.model.weights import ModuleWeights, new_weights
 from fluffle.worker.tasks.named_arrays import (
@@ -91,11 +91,8 @@ def save_adapter(weights: ModuleWeights, state: Tensors | None, folder: Path) ->
     peft_adapters.write(model, folder)
     saved = peft_adapters.adapter_keys(model)
     kept = [key for key in sorted(saved) if weights.groups.get(weights.names[key]) == "keep"]
-    if kept and state is None and folder.name != f"{BEST}{ADAPTER}":
-        _log.warning(
-            f"The clients keep {kept[0]}, so it is untrained in {folder}. For a client's own "
-            "adapter, export with --client (in Python: client=)."
-        )
+    if kept and state is None and folder.name == ADAPTER:
+        _log.warning(f"The clients keep {kept[0]}, so it is untrained in {folder}.")
     others = {key: one for key, one in _trained_state(weights).items() if key not in saved}
     file = folder / _OTHERS
     file.unlink(missing_ok=True)
