@@ -82,12 +82,23 @@ def fedbn(code):
 
 @pytest.mark.nightly
 def test_the_result_is_that_of_the_own_models(fedbn):
-    own = fedbn.clients["personal_accuracy"]
+    own = fedbn.clients["exported_accuracy"]
     assert len(own) == 4
     assert fedbn.accuracy == fedbn.summary["accuracy"] == pytest.approx(own.mean())
     assert fedbn.accuracy > 0.85 > fedbn.summary["metrics"]["global_accuracy"]
     assert fedbn.summary["by_client"]["accuracy_worst"] == own.min()
-    assert fedbn.history["accuracy"].iloc[-1] == fedbn.accuracy
+    assert fedbn.history["accuracy"].iloc[-1] == pytest.approx(
+        fedbn.clients.personal_accuracy.mean()
+    )
+
+
+def test_a_model_needs_the_name_of_a_client(fedbn):
+    for get in (lambda: fedbn.model, lambda: fedbn.model_of("best"), lambda: fedbn.export("keras")):
+        with pytest.raises(fl.UserError, match="name a client: .*--client NAME"):
+            get()
+    assert not {"model.keras", "best.keras"} & {path.name for path in fedbn.folder.iterdir()}
+    assert "--client NAME" in (fedbn.folder / "model.txt").read_text()
+    assert fedbn.export("npz").name == "shared.npz"
 
 
 def test_tables_and_curves_mark_own_models_beside_global_ones(fedbn, tmp_path):
@@ -108,25 +119,23 @@ def test_the_summary_says_whose_accuracy_it_shows(fedbn):
     print_summary(Console(file=text, width=200), fedbn.summary, fedbn.folder)
     lines = [" ".join(line.split()) for line in text.getvalue().splitlines()]
     at = lines.index(f"test accuracy {fedbn.accuracy:.2%}")
-    assert (
-        lines[at + 1]
-        == "measured on the clients' own models right after their training, on average"
-    )
+    assert lines[at + 1].startswith("measured on the clients' own models")
+    assert any(line.startswith("model each client has its own") for line in lines)
     assert lines[at + 2].endswith("without the weights that clients keep")
 
 
-def test_the_exported_models_are_measured_too(code, said):
+def test_the_figures_are_those_of_the_models_that_users_get(code):
     import keras
 
     keys = SETTINGS | NORM | {"versions": 2}
     run = fl.run(out=code / "exported", code=code, clock="virtual", **keys)
-    mean = run.clients.exported_accuracy.mean()
-    assert any(f"{mean:.2%} on average (exported_accuracy in run.clients)" in one for one in said)
+    assert run.loss == rows_of([run.folder])[0]["loss"]
+    assert run.loss == pytest.approx(run.clients.exported_loss.mean())
 
     x = np.random.default_rng(0).normal(size=(120, 4)).astype("float32")
     y = x[:, :3].argmax(axis=1)
     parts = {"a": (x[:60], y[:60]), "b": (5 - 3 * x[60:], y[60:])}
-    task = fl.keras_task(run.model, parts, parts)
+    task = fl.keras_task(run.model_of(client=0), parts, parts)
     keys = (
         SETTINGS
         | NORM
@@ -147,17 +156,19 @@ def test_the_exported_models_are_measured_too(code, said):
         assert rows.exported_loss[name] == pytest.approx(loss, rel=1e-4)
         assert rows.exported_accuracy[name] == pytest.approx(accuracy)
         assert rows.personal_loss[name] != pytest.approx(loss, rel=1e-4)
-    assert "the shared weights of version 2" in said[-1]
+        assert run.model_of(client=name).evaluate(*examples, verbose=0) == [loss, accuracy]
+    assert run.loss == pytest.approx(rows.exported_loss.mean())
 
 
 def test_every_metric_is_a_column_and_a_curve(fedbn):
     (row,) = rows_of([fedbn.folder])
     metrics = [name for name in row if "accuracy" in name or "loss" in name]
+    last = fedbn.history.iloc[-1]  # a curve has the models right after their training
     assert {"personal_accuracy", "client_accuracy_worst", "train_loss"} <= set(metrics)
     for name in metrics:
         scale = 100 if "accuracy" in name else 1
         drawn = fedbn.plot(name, by="updates").axes[0].lines[0].get_ydata()
-        assert drawn[-1] == pytest.approx(scale * row[name]), name
+        assert drawn[-1] == pytest.approx(scale * last[name]), name
 
 
 @pytest.mark.nightly
@@ -169,10 +180,12 @@ def test_a_sweep_of_eight_methods_shows_the_right_numbers(code):
     for row, run in zip(rows, sweep.runs, strict=True):
         assert row["accuracy"] > 0.8, row["case"]
         if run.experiment.keeps_models:
-            assert row["accuracy"] == pytest.approx(run.clients["personal_accuracy"].mean())
+            column = "exported_accuracy" if run.experiment.keeps_weights else "personal_accuracy"
+            assert row["accuracy"] == pytest.approx(run.clients[column].mean())
     assert {row["measured_on"] for row in rows} == {"own models", "global model by client"}
     of_ditto = rows_of([sweep.runs[-1].folder])
     assert "own models' accuracy" in write_rows(of_ditto, "markdown", None).lower()
     figure = by_client(read_runs([run.folder for run in sweep.runs]))
     worst = [curve.get_ydata()[-1] for curve in figure.axes[1].lines]
-    np.testing.assert_allclose(worst, [100 * row["client_accuracy_worst"] for row in rows])
+    at_last = [run.history["client_accuracy_worst"].iloc[-1] for run in sweep.runs[:-1]]
+    np.testing.assert_allclose(worst, 100 * np.array([*at_last, rows[-1]["client_accuracy_worst"]]))

@@ -27,13 +27,13 @@ from fluffle.monitor.decline_warning import decline_in, decline_warning
 from fluffle.monitor.machine_table import machine_warnings, print_machines
 from fluffle.monitor.notebook_display import NotebookBlock, in_notebook
 from fluffle.monitor.participation_warnings import participation_rows, with_names
+from fluffle.monitor.result_rows import model_text, result_rows
 from fluffle.monitor.stall_diagnosis import rejected_text
 from fluffle.monitor.throughput import ThroughputMeter, ends_by_time, expected_end
 from fluffle.schemas.experiment import ExperimentTable
 from fluffle.schemas.messages import VALIDATION
 from fluffle.schemas.metrics.client_spread import CLIENT, GLOBAL, OF_SITES, PERSONAL
 from fluffle.schemas.metrics.criterion import criterion_of, metric_text
-from fluffle.worker.engines.model_files import saved_model
 
 if TYPE_CHECKING:
     from fluffle.aggregator.service import AggregatorService
@@ -233,12 +233,13 @@ def print_summary(
     lost = f"{rejected}, {summary['dropouts']} dropouts, {summary['failures']} failures"
     peak = summary.get("peak_rss_mb")  # only the process that worked on the run has measured it
     kept = summary.get("kept_updates")
-    model = (is_saved and saved_model(folder)) or shell_command("export", folder)
+    model = model_text(summary, folder, is_saved)
     rows = [
         ("status", status_text(summary)),
         ("versions", str(summary["versions"])),
         ("updates", f"{summary['updates_counted']} counted, {lost}"),
         *participation_rows(with_names(summary, names or {})),
+        *result_rows(summary, folder),
         *(metric_rows(summary["metrics"], summary.get("best_by")) or [("evaluation", "–")]),
         ("measured on", _LACKING if _lacks_own_models(summary) else None),
         ("measured on", _at_sites(summary) if summary.get("measured_on") == OF_SITES else None),
@@ -253,7 +254,7 @@ def print_summary(
         *privacy_rows(summary.get("privacy")),
         ("kept updates", f"{kept} updates, {human_bytes(summary['kept_bytes'])}" if kept else None),
         ("run folder", str(folder)),
-        ("model", None if summary.get("weights_sha256", "") is None else str(model)),
+        ("model", None if summary.get("weights_sha256", "") is None else model),
         ("report", shell_command("report", folder)),
     ]
     print_in_two_columns(console, rows)
@@ -324,11 +325,12 @@ def _own_models(metrics: Mapping[str, float]) -> list[tuple[str, str]]:
     if f"{PERSONAL}{name}_worst" not in metrics:
         return []
     shown = _percent if name == "accuracy" else "{:.4g}".format
-    if not any(key.startswith(GLOBAL) for key in metrics):
+    if name not in metrics or not any(key.startswith(GLOBAL) for key in metrics):
         mean = shown(metrics[PERSONAL + name])
         worst = shown(metrics[f"{PERSONAL}{name}_worst"])
         return [("own models", f"test {name} {mean} on average, {worst} for the worst client")]
-    rows = [("measured on", "the clients' own models right after their training, on average")]
+    when = " right after their training" if metrics[name] == metrics[PERSONAL + name] else ""
+    rows = [("measured on", f"the clients' own models{when}, on average")]
     if GLOBAL + name in metrics:
         alone = shown(metrics[GLOBAL + name])
         rows.append(("global model", f"test {name} {alone} without the weights that clients keep"))
