@@ -94,7 +94,7 @@ def test_the_result_is_that_of_the_own_models(fedbn):
 
 def test_a_model_needs_the_name_of_a_client(fedbn):
     for get in (lambda: fedbn.model, lambda: fedbn.model_of("best"), lambda: fedbn.export("keras")):
-        with pytest.raises(fl.UserError, match="name a client: .*--client NAME"):
+        with pytest.raises(fl.UserError, match=r"name a client: .*--client NAME"):
             get()
     assert not {"model.keras", "best.keras"} & {path.name for path in fedbn.folder.iterdir()}
     assert "--client NAME" in (fedbn.folder / "model.txt").read_text()
