@@ -95,7 +95,7 @@ def test_a_site_keeps_the_adapter(base, tmp_path):
 
 def test_a_client_exports_its_own_adapter(base, tmp_path):
     run = trained(adapted(base), tmp_path / "run", keep=["*modules_to_save*"])
-    assert (run.folder / "model.safetensors").exists()
+    assert (run.folder / "shared.safetensors").exists()
     first, second = (run.export("peft", client=client) for client in (0, 1))
     assert first.name == "model-of-client-0-adapter"
     assert not torch.equal(logits(loaded(base, first)), logits(loaded(base, second)))
@@ -103,7 +103,7 @@ def test_a_client_exports_its_own_adapter(base, tmp_path):
     model.load_state_dict(load_file(run.export("safetensors", client=0)))
     assert torch.equal(logits(loaded(base, first)), logits(model))
     with pytest.raises(fl.UserError, match="is not the folder of an adapter"):
-        run.export("peft", out=tmp_path)
+        run.export("peft", client=0, out=tmp_path)
 
 
 def test_a_trained_weight_outside_the_adapter_is_not_lost(base, tmp_path, caplog):

@@ -133,7 +133,8 @@ def test_a_run_that_was_stopped_says_so_and_its_report_line_can_be_pasted(tmp_pa
         **dict.fromkeys(("updates_counted", "dropouts", "failures", "versions"), 3),
         **{"status": "stopped", "detail": "", "updates_rejected": {}, "metrics": {}},
         **{"wall_s": 1.0, "updates_per_s": 3.0, "virtual_s": None, "train_fraction": None},
-        **{"peak_rss_mb": 100.0},
+        **{"peak_rss_mb": 100.0, "result_version": 3},
+        **dict.fromkeys(("evaluated_version", "lacks_test", "lost_best", "needs_client")),
     }
     # When a person sees it
     seen = io.StringIO()

@@ -64,8 +64,6 @@ def by_hand(run, name):
     """The mean over the clients, from their exported models."""
     from safetensors.torch import load_file
 
-    if name == "FedPer":  # its export has the newest shared layers, which no client has measured
-        return run.clients.personal_accuracy.mean()
     model = chain()
     accuracies = []
     for client, (x, y) in enumerate(one.tensors for one in TEST):
@@ -80,6 +78,9 @@ def test_any_two_methods_have_one_figure_in_table_curve_and_test(sweep):
     wanted = {name: np.mean([by_hand(run, name) for run in runs[name]]) for name in METHODS}
     assert {row["case"]: row["accuracy"] for row in sweep.table_rows()} == pytest.approx(wanted)
     assert wanted["FedProto"] == pytest.approx(np.mean([run.accuracy for run in runs["FedProto"]]))
+    # A curve has the own models right after their training, with the shared layers of that time.
+    trained = np.mean([run.clients.personal_accuracy.mean() for run in runs["FedPer"]])
+    drawn = wanted | {"FedPer": trained}
     for first, other in combinations(METHODS, 2):
         folders = [run.folder for run in runs[first] + runs[other]]
         both = pytest.approx([wanted[first], wanted[other]])
@@ -87,7 +88,8 @@ def test_any_two_methods_have_one_figure_in_table_curve_and_test(sweep):
         assert [row["accuracy"] for row in over_seeds(rows, settings_in(rows))] == both
         read = read_runs(folders)
         x_of, _ = by_updates(read)
-        assert [band(one, x_of, "accuracy").mean[-1] for one in series_of(read)] == both
+        ends = [band(one, x_of, "accuracy").mean[-1] for one in series_of(read)]
+        assert ends == pytest.approx([drawn[first], drawn[other]])
         ((_, difference, *_),) = tables.comparison(read).rows
         points = 100 * (wanted[other] - wanted[first])
         assert float(difference.value.split()[0]) == pytest.approx(points, abs=0.06)

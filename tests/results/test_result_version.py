@@ -15,6 +15,7 @@ from fluffle.aggregator.ledger.summary import summarise
 from fluffle.commands.app import app
 from fluffle.report import tables
 from fluffle.report.run_data import read_runs
+from fluffle.results.clients_file import number_of, save_names
 from fluffle.results.export import read_weights
 from fluffle.schemas import Evaluation, Experiment, RunStamp
 from fluffle.sweeps.results import rows_of
@@ -155,3 +156,12 @@ def test_a_best_version_whose_weights_are_gone_is_named(tmp_path):
     assert lost_best(ledger) == summarise(ledger)["lost_best"] == 1
     with pytest.warns(UserWarning, match="Version 1 was the best one"):
         assert read_weights(ledger, "best").version == 2
+
+
+def test_a_name_that_is_the_number_of_another_client_is_not_guessed(tmp_path):
+    ledger = recorded(tmp_path, {}, {})
+    save_names(tmp_path, ["1", "7", "2"])
+    found = [number_of(ledger, text) for text in ("7", "0", "2", "name:1", "number:1")]
+    assert found == ["1", "0", "2", "0", "1"]
+    with pytest.raises(fl.UserError, match="Write name:1 or number:1"):
+        number_of(ledger, "1")

@@ -3,16 +3,13 @@
 from __future__ import annotations
 
 import json
-import logging
 from collections.abc import Sequence
 from pathlib import Path
 
 from fluffle.aggregator.ledger.client_rows import CLIENTS, stored_rows
 from fluffle.aggregator.ledger.reader import LedgerReader
 from fluffle.base.durable_files import replace_file
-from fluffle.base.errors import printable
-
-_log = logging.getLogger(__name__)
+from fluffle.base.errors import UserError, printable
 
 
 def save_names(folder: Path, names: Sequence[str]) -> None:
@@ -29,13 +26,20 @@ def stored_names(folder: Path) -> dict[str, str]:
 
 
 def number_of(ledger: LedgerReader, client: str) -> str:
-    """Returns the number of the client with this name. Numbers and other texts stay."""
+    """Returns the number of the client with this name. Numbers and other texts stay.
+
+    Raises: UserError if it is the name of one client, and the number of another.
+    """
     stored = stored_rows(ledger.folder)
-    named = next((number for number, row in stored.items() if row.get("name") == client), client)
-    if client not in stored:
-        return named
-    if named != client:
-        _log.warning(
-            f"{client} is read as a client's number. The client named {client} is number {named}."
+    numbers = {row["name"]: number for number, row in reversed(stored.items()) if "name" in row}
+    kind, _, rest = client.partition(":")
+    if client not in numbers and kind in ("name", "number"):
+        if kind == "name" and rest not in numbers:
+            raise UserError(f"No client has the name {printable(rest, 60)}. See run.clients.")
+        return numbers[rest] if kind == "name" else rest
+    if client in stored and numbers.get(client, client) != client:
+        raise UserError(
+            f"{client} is the name of one client, and the number of another. Write name:{client} "
+            f"or number:{client}."
         )
-    return client
+    return numbers.get(client, client)

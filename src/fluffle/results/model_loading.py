@@ -95,13 +95,14 @@ def plan_of_run(folder: Path, places: SourcePaths) -> Iterator[Plan]:
     if data is not None and not data.exists():  # the model may not need the data
         data = None
     code = folders[0]
+    is_other = False
     with ExitStack() as stack:
         needs_own_code = stage.code_sha256 is not None and not places.accept_changes
         if (language := _language_task(experiment.task.name, stage, folder, places)) is not None:
             stack.enter_context(as_registered(language))
         elif needs_own_code and experiment.task.name.startswith(f"{HERE}:"):
             if stage.data.has_preprocess or not _has_module(folder, places):
-                _warn_if_defined_again(experiment.task.name, stage, folder)
+                is_other = _is_defined_again(experiment.task.name, stage, folder)
         elif needs_own_code:
             code = _unchanged([*folders, (folder / CODE).absolute()], stage, folder)
             if code not in folders:
@@ -109,7 +110,10 @@ def plan_of_run(folder: Path, places: SourcePaths) -> Iterator[Plan]:
                 data = data or _folder_of_changed(folders, stage, code)
         started = first_start(folder)
         stack.enter_context(reading_as(stage.data, experiment.task.name, data or code, started))
-        yield Plan.of(experiment, "delta", code=code, data=data)
+        plan = Plan.of(experiment, "delta", code=code, data=data)
+        if is_other:
+            _check_new_definition(plan, stage, folder, places)
+        yield plan
 
 
 def _language_task(
@@ -129,17 +133,31 @@ def _language_task(
     return task_of_copy(copy, stage.data, earlier_class(), places.accept_changes)
 
 
-def _warn_if_defined_again(task: str, stage: ProvenanceStage, folder: Path) -> None:
+def _is_defined_again(task: str, stage: ProvenanceStage, folder: Path) -> bool:
     """The copy of a class that was passed in Python cannot be executed, as it lacks its imports."""
     has_changed = changed_file(stage, files_of([task], Path())) is not None
     if (own := TRAINED_WITH.get(folder.resolve())) is not None:
         has_changed |= own() is not find_local_class(task, "task")
-    if has_changed and not (folder / ARCHITECTURE).exists():
-        _log.warning(
-            "The task was defined again after the run, and the model is built from the new "
-            "definition. %s has the run's definition.",
-            folder / CODE,
+    return has_changed and not (folder / ARCHITECTURE).exists()
+
+
+def _check_new_definition(
+    plan: Plan, stage: ProvenanceStage, folder: Path, places: SourcePaths
+) -> None:
+    """Raises: UserError if a trial shows that this task would build another model."""
+    from fluffle.worker.engines.registry import engine_for
+
+    can_try = stage.trial is not None and places.model is None and task_of(plan) is not None
+    if can_try and (difference := stage.other_trial(engine_for(plan).trial(plan))):
+        raise UserError(
+            f"The task was defined again after the run in {folder}, and {difference}. "
+            f"{_PASS_MODEL} To use the new definition, pass accept_changes=True."
         )
+    _log.warning(
+        "The task was defined again after the run, and the model is built from the new "
+        "definition. %s has the run's definition.",
+        folder / CODE,
+    )
 
 
 def _unchanged(folders: list[Path], stage: ProvenanceStage, run_folder: Path) -> Path:

@@ -110,9 +110,9 @@ def test_a_client_that_keeps_weights_answers_itself(
 ) -> None:
     run = trained(task_of(tiny), tmp_path, versions=3, weights={"keep": ["*lora_B*"]})
     warned = [record.getMessage() for record in caplog.records if record.levelname == "WARNING"]
-    assert any("so it is untrained in" in line for line in warned)
-    assert not any("Nothing takes time" in line for line in warned)
-    with pytest.raises(fl.UserError, match="Choose a client with client="):
+    assert not any("untrained" in line or "Nothing takes time" in line for line in warned)
+    assert not (tmp_path / "adapter").exists()
+    with pytest.raises(fl.UserError, match="pass client="):
         run.generate("a?")
     own = peft.PeftModel.from_pretrained(base_of(tiny), run.export("peft", client="bob"))
     tokenizer = transformers.AutoTokenizer.from_pretrained(tiny)

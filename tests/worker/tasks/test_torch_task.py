@@ -480,7 +480,7 @@ def test_each_run_keeps_its_own_model(tmp_path: Path) -> None:
     assert torch.equal(fl.load(tmp_path / "first").model(TEST[0]), runs[0].model(TEST[0]))
     del runs[0]
     gc.collect()
-    with pytest.warns(UserWarning, match="The task was defined again"):
+    with pytest.raises(fl.UserError, match="The task was defined again"):
         _ = fl.load(tmp_path / "first").model
     with pytest.raises(fl.UserError, match=r"accept.changes"):
         run(-1.0, "first")
@@ -493,7 +493,7 @@ def test_a_later_task_with_the_same_text_is_not_used_silently(tmp_path: Path) ->
     fl.run(task=task(1.0), clients=2, versions=1, out=tmp_path, **QUICK)
     fl.one_turn(task=task(-1.0), clients=2)
     gc.collect()
-    with pytest.warns(UserWarning, match="The task was defined again"):
+    with pytest.raises(fl.UserError, match="The task was defined again"):
         _ = fl.load(tmp_path).model
 
 
