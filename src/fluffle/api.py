@@ -24,7 +24,7 @@ from fluffle.runner.launch import launch
 from fluffle.runner.placement import Placement
 from fluffle.schemas import ClientUpdate, Tensors, UserError
 from fluffle.sweeps.plan import is_sweep
-from fluffle.worker.data.reader_log import JOURNAL
+from fluffle.worker.data import reader_log, readings
 from fluffle.worker.tasks.registry import data_at, given_data
 
 if TYPE_CHECKING:
@@ -299,14 +299,13 @@ def _exclusive_run() -> Iterator[None]:
         )
     try:
         forget_changed()
-        JOURNAL.begin_run()
         with called_from_python():
             yield
     except Exception:
-        JOURNAL.drop_waiting()
+        reader_log.drop_waiting()
         raise
     finally:
-        JOURNAL.end_run()
+        readings.end_run()
         _ONE.release()
 
 

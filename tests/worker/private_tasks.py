@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from typing import Any
+from weakref import WeakValueDictionary
 
 import numpy as np
 import pytest
@@ -11,7 +12,7 @@ import fluffle as fl
 from fluffle.plugins.user_code import register_local_class
 from fluffle.schemas import Plan, Tensors
 from fluffle.schemas.privacy_accounting import DpSgdNoise
-from fluffle.worker.data.reader_log import JOURNAL
+from fluffle.worker.data import readings
 from fluffle.worker.engines.registry import make_trainer
 from fluffle.worker.training.interface import Job
 
@@ -21,8 +22,8 @@ CLIP = 0.5
 @pytest.fixture(autouse=True)
 def new_journal(monkeypatch: pytest.MonkeyPatch) -> None:
     """The groups of other tests would count as groups that a task has lost."""
-    for name, value in vars(type(JOURNAL)()).items():
-        monkeypatch.setattr(JOURNAL, name, value)
+    readings.end_run()
+    monkeypatch.setattr(readings, "_groups_in_use", WeakValueDictionary())
 
 
 def experiment_of(task: type, clients: int = 1, **tables: Any) -> fl.Experiment:

@@ -25,6 +25,7 @@ from fluffle.worker.data.declared_classes import (
     select_columns,
     to_class_numbers,
 )
+from fluffle.worker.data.described_arrays import is_described
 from fluffle.worker.data.description import Described, Description, Numbering, with_description
 from fluffle.worker.data.description_diff import class_conflict, compare, refuse_differences
 from fluffle.worker.data.feature_encoding import Encoded
@@ -35,7 +36,6 @@ from fluffle.worker.data.nested_arrays import (
     map_structure,
     named_leaves,
 )
-from fluffle.worker.data.reader_log import JOURNAL
 from fluffle.worker.data.reading_context import check_may_learn
 from fluffle.worker.type_aliases import Leaf, Nested
 
@@ -49,7 +49,7 @@ def description_of(examples: tuple[Nested, Nested]) -> Description:
     if isinstance(examples, Described) and examples.description is not None:
         return examples.description
     x, y = examples
-    is_taken_apart = any(map(JOURNAL.origins.knows, (*leaves(x), *leaves(y))))
+    is_taken_apart = any(map(is_described, (*leaves(x), *leaves(y))))
     known = earlier.describe_arrays(x, y) if is_taken_apart else Description()
     return replace(known, columns=columns_of(x), targets=columns_of(y))
 

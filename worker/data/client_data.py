@@ -27,7 +27,14 @@ from fluffle.worker.data.data_frames import (
 )
 from fluffle.worker.data.date_parsing import as_times, time_warnings
 from fluffle.worker.data.declared_classes import columns_of, select_columns
-from fluffle.worker.data.description import Description, Division, checksum_of, with_description
+from fluffle.worker.data.described_arrays import described_pair, named_owners
+from fluffle.worker.data.description import (
+    Description,
+    Division,
+    Reading,
+    checksum_of,
+    with_description,
+)
 from fluffle.worker.data.feature_encoding import Encoded
 from fluffle.worker.data.file_cells import FileCells
 from fluffle.worker.data.folds import Fold, fold_of
@@ -40,8 +47,9 @@ from fluffle.worker.data.groups import (
 )
 from fluffle.worker.data.nested_arrays import Examples
 from fluffle.worker.data.pairing import warn_about_row_order
-from fluffle.worker.data.reader_log import JOURNAL
+from fluffle.worker.data.reader_log import announce
 from fluffle.worker.data.reading_context import check_may_learn, only_validates, reads_by_patient
+from fluffle.worker.data.readings import current_readings
 from fluffle.worker.data.splits import Mask, Split
 
 #: An array with pictures has at least this number of axes.
@@ -115,6 +123,8 @@ class ClientData:
     #: Whether equal names in ``groups`` are one group even at two clients. None: they are, with a
     #: warning where it changes a split.
     shared_groups: bool | None = field(default=None, repr=False)
+    #: What a run stores about the file from which these data come.
+    reading: Reading | None = field(default=None, repr=False)
 
     def __post_init__(self) -> None:
         if not isinstance(self.shared_groups, bool | None):
@@ -123,8 +133,15 @@ class ClientData:
             if (values := getattr(self, name)) is not None:
                 object.__setattr__(self, name, per_example_array(values, len(self.y), name))
         description = self._description
-        JOURNAL.announce(description)
-        JOURNAL.origins.add(description, self.x, self.y, self.owners)
+        x, y = described_pair(self.x, self.y, description)
+        for name, array in {
+            "x": x,
+            "y": y,
+            "owners": named_owners(self.owners, self.clients),
+        }.items():
+            object.__setattr__(self, name, array)
+        current_readings().note(description)
+        announce(description)
 
     @property
     def _description(self) -> Description:
@@ -132,6 +149,7 @@ class ClientData:
         is_of_reader = self.understood and not self.understood.startswith(_OF)
         return Description(
             line=self.understood,
+            reading=self.reading,
             has_doubts=bool(self._doubts_of_reader),
             columns=column_names(self.x) or (self.columns if has_columns else ()),
             columns_are_listed=self.columns_are_listed,
@@ -382,7 +400,7 @@ class ClientData:
         division = division._replace(line="; ".join(facts + doubts), doubts=tuple(doubts))
         if groups is None or not stable or self.division.depends_on_others:
             division = division._replace(depends_on_others=True)
-            JOURNAL.period.dependent_splits.add(int(sides[0].sum()))
+            current_readings().dependent_splits.add(int(sides[0].sum()))
         return self._divided(sides, groups, times, division)
 
     def encoded_like(self, training: ClientData) -> ClientData:

@@ -15,11 +15,11 @@ from fluffle.schemas import UserError
 from fluffle.worker.data.alignment import align_columns, description_of, joined_description
 from fluffle.worker.data.client_data import empty_client_warnings
 from fluffle.worker.data.column_summaries import client_skew_warnings
+from fluffle.worker.data.described_arrays import named_owners
 from fluffle.worker.data.description import Description, with_description
 from fluffle.worker.data.description_diff import class_conflict, compare, refuse_differences
 from fluffle.worker.data.nested_arrays import Examples, count_examples, map_structure, named_leaves
 from fluffle.worker.data.pairing import warn_about_row_order
-from fluffle.worker.data.reader_log import JOURNAL
 
 _warn = WarnOnce(logging.getLogger(__name__), in_scripts=True)
 
@@ -65,7 +65,7 @@ def joined_examples(parts: Mapping[str, Examples], source: str) -> tuple[Example
         raise UserError(f"{source}: the clients' examples differ in shape ({cause})") from None
     sizes = [count_examples(part.y) for part in parts.values()]
     owners = np.repeat(np.arange(len(sizes), dtype=np.int32), sizes)
-    JOURNAL.origins.add(whole, owners=owners)
+    owners = named_owners(owners, whole.clients)
     doubts = [*client_skew_warnings(whole, x, owners)]
     doubts += empty_client_warnings(empty) if source == "dataset()" else []
     doubts += [f"{other_arrays}, so the further ones are left out"] if other_arrays else []

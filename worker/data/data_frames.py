@@ -13,8 +13,8 @@ from numpy.typing import NDArray
 
 from fluffle.base.errors import printable
 from fluffle.schemas import UserError
+from fluffle.worker.data.described_arrays import described
 from fluffle.worker.data.description import Description
-from fluffle.worker.data.reader_log import JOURNAL
 from fluffle.worker.type_aliases import Leaf
 
 log = logging.getLogger(__name__)
@@ -110,8 +110,7 @@ def coerce_numeric(frame: Leaf) -> Leaf:
     if any(column is None for column in columns):
         return frame
     numbers = np.stack([column for column in columns if column is not None], axis=1)
-    JOURNAL.origins.add(Description(columns=column_names(frame)), numbers)
-    return numbers
+    return described(numbers, Description(columns=column_names(frame)))
 
 
 def _numeric_pandas(frame: Any) -> Any:

@@ -18,8 +18,9 @@ from fluffle.base.errors import closest_name
 from fluffle.schemas import UserError
 from fluffle.worker.data import earlier
 from fluffle.worker.data.data_frames import column_names, columns_at
-from fluffle.worker.data.reader_log import JOURNAL
+from fluffle.worker.data.described_arrays import description_in
 from fluffle.worker.data.reading_context import check_declared, reads_by_patient
+from fluffle.worker.data.readings import current_readings
 from fluffle.worker.data.spellings import PART, ClassOrder, are_numbers, in_class_order
 from fluffle.worker.type_aliases import Nested
 
@@ -37,7 +38,7 @@ def encode_classes(
     ``classes`` has the names of the classes in the order of their numbers. If ``classes`` is None,
     the sorted words are the classes. Sites that read their own data must pass ``classes``, so that
     a number means the same class at all sites.
-    source: the path of the file or folder. If this process has already read ``train.csv`` in the
+    source: the path of the file or folder. If the task has already read ``train.csv`` in the
         same folder, the classes in ``test.csv`` get the same numbers.
     others: classes that need a number although they have no example in ``words``.
     target: the name of the column that has the words.
@@ -67,9 +68,10 @@ def _found_classes(names: set[str], source: str, target: str, order: ClassOrder)
     if not (parts := PART.findall(path)):
         return own
     key = PART.sub("", path), target
+    of_training = current_readings().training_classes
     if parts[-1].lower().startswith("train"):
-        JOURNAL.training_classes[key] = own
-    known = JOURNAL.training_classes.get(key, own)
+        of_training[key] = own
+    known = of_training.get(key, own)
     return own if known == own else earlier.classes_as_in_training(known, own, order)
 
 
@@ -100,7 +102,7 @@ def names_of(declared: object) -> tuple[str, ...] | None:
 
 def columns_of(x: Nested) -> tuple[str, ...]:
     """Returns the names of the columns of a data frame or an array's file, or () if unknown."""
-    return column_names(x) or JOURNAL.origins.of(x).columns
+    return column_names(x) or description_in(x).columns
 
 
 def select_columns(x: Nested, names: Sequence[str], columns: Sequence[str], source: str) -> Nested:
@@ -151,8 +153,8 @@ def renumbered_owners(owners: NDArray[Any], training: NDArray[Any] | None) -> ND
     """Returns the owners of test examples with the numbers that their names have in the training
     data. An owner without training data becomes -1. Without names, the numbers stay unchanged.
     """
-    names = JOURNAL.origins.of(owners).clients
-    known = JOURNAL.origins.of(training).clients
+    names = description_in(owners).clients
+    known = description_in(training).clients
     return owners if {*names}.isdisjoint(known) else owners_among(known, names, owners)
 
 

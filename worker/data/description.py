@@ -5,11 +5,13 @@ from __future__ import annotations
 import zlib
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
+from fluffle.schemas.metadata.provenance import ExampleFacts
 from fluffle.schemas.metadata.table_encoding import ColumnSummary, Encoding, TableFormat
 from fluffle.worker.data.feature_encoding import Encoded, RawTable
 from fluffle.worker.data.file_cells import FileCells
@@ -45,6 +47,19 @@ class Numbering(NamedTuple):
     classes: tuple[str, ...]
 
 
+class Reading(NamedTuple):
+    """What a reader has returned for a path. A run stores it, to read the file alike again."""
+
+    path: Path
+    #: The arguments that choose a part of the path's contents, such as the target.
+    choice: str
+    facts: ExampleFacts
+    #: Whether the reader has chosen an order of classes that release 0.1.0 would not have chosen.
+    has_newer_order: bool
+    #: ``run_in_use`` while the path was read.
+    run: str | None
+
+
 @dataclass(frozen=True, eq=False, kw_only=True)
 class Description:
     """Describes examples, or the examples that a model expects. An empty field is not known.
@@ -55,6 +70,7 @@ class Description:
     #: How a reader has understood the file, and whether this line contains a warning.
     line: str = ""
     has_doubts: bool = False
+    reading: Reading | None = None
     columns: tuple[str, ...] = ()
     columns_are_listed: bool = False
     #: None unless the inputs come from a reader.

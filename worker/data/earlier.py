@@ -1,7 +1,7 @@
-"""What programs of releases up to 0.4.0 rely on if they take a reader's result apart.
+"""What programs rely on if they take a reader's result apart.
 
-They pass ``(data.x, data.y)`` and still get their classes and columns matched, so a description is
-also found by the identity of an array. And they read ``test.csv`` without ``like=`` and get the
+They pass ``(data.x, data.y)`` and still get their classes and columns matched, because each array
+carries its share of the description. And they read ``test.csv`` without ``like=`` and get the
 numbers of ``train.csv``, so classes are also found by the name of a file.
 """
 
@@ -9,22 +9,23 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from fluffle.worker.data.described_arrays import description_in
 from fluffle.worker.data.description import Description
 from fluffle.worker.data.nested_arrays import leaves
-from fluffle.worker.data.reader_log import JOURNAL
 from fluffle.worker.data.spellings import ClassOrder, in_class_order
 from fluffle.worker.type_aliases import Nested
 
 
 def describe_arrays(x: Nested, y: Nested) -> Description:
     """Returns the description of a plain pair."""
-    targets = JOURNAL.origins.of(y)
-    each = [JOURNAL.origins.of(array) for array in (*leaves(y), *leaves(x))]
+    targets = description_in(y)
+    each = [description_in(array) for array in (*leaves(y), *leaves(x))]
     read = next((one for one in each if one.line), targets)
     return replace(
-        JOURNAL.origins.of(x),
+        description_in(x),
         line=read.line,
         has_doubts=read.has_doubts,
+        reading=read.reading,
         missing=read.missing,
         targets=targets.columns,
         targets_are_listed=targets.columns_are_listed,

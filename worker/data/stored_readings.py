@@ -6,7 +6,7 @@ import hashlib
 import json
 import os
 import tempfile
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import cached_property, lru_cache
 from pathlib import Path
@@ -17,7 +17,7 @@ from pydantic import BaseModel
 from fluffle.base.output_files import explain_os_errors
 from fluffle.plugins.registry import preserve_env_var
 from fluffle.schemas.metadata.provenance import SPLIT_RULES, DataDescription, ExampleFacts
-from fluffle.worker.data.reader_log import JOURNAL, Reading
+from fluffle.worker.data.description import Reading
 
 #: The environment variable with the ``_Run`` as JSON, which worker processes inherit. If the JSON
 #: is too long for a variable, the variable has the path of a file.
@@ -34,11 +34,6 @@ class _Run(BaseModel, frozen=True):
     earlier: DataDescription
     inputs: Any = None
     started: str | None = None
-
-    @property
-    def owner(self) -> str:
-        """A text that is the same for all runs with this task and these data."""
-        return f"{self.root}:{self.task}"
 
     @cached_property
     def rules(self) -> str:
@@ -138,27 +133,25 @@ def stored_facts(path: Path, choice: str) -> ExampleFacts | None:
     return None if run is None else run.earlier.files.get(run.name_of(path, choice))
 
 
-def record(path: Path, choice: str, facts: ExampleFacts, line: str, has_newer_order: bool) -> None:
-    """Record what a reader has returned. The arguments are explained in ``Reading``."""
+def run_in_use() -> str | None:
+    """Returns a text that is the same for all runs with the present task and data, if any."""
     run = _present_run()
-    JOURNAL.readings[path, choice] = Reading(
-        facts, line, has_newer_order, None if run is None else run.owner
-    )
+    return None if run is None else f"{run.root}:{run.task}"
 
 
-def readings_of_run(lines: Sequence[str]) -> dict[str, Reading]:
+def readings_of_run(
+    of_task: Iterable[Reading], of_examples: Iterable[Reading | None] = ()
+) -> dict[str, Reading]:
     """Returns the readings of the present run by name.
 
-    lines: those of the task's arrays, because a script may have read them before the run.
+    of_task: they count only if the run has made them. of_examples: those that the task's arrays
+    carry. A script may have made them before the run.
     """
     run = _present_run()
     if run is None:
         return {}
-    return {
-        run.name_of(path, choice): reading
-        for (path, choice), reading in list(JOURNAL.readings.items())
-        if reading.owner == run.owner or reading.line in lines
-    }
+    found = [*(one for one in of_task if one.run == run_in_use()), *filter(None, of_examples)]
+    return {run.name_of(one.path, one.choice): one for one in found}
 
 
 def _present_run() -> _Run | None:

@@ -12,8 +12,8 @@ from fluffle.schemas.metadata.table_encoding import TableFormat
 from fluffle.schemas.other_names import explains_arguments
 from fluffle.worker.data.alignment import description_of
 from fluffle.worker.data.client_data import ClientData
-from fluffle.worker.data.reader_log import JOURNAL
 from fluffle.worker.data.reading_context import needs_synthetic_rows
+from fluffle.worker.data.readings import current_readings
 from fluffle.worker.data.spellings import ClassOrder
 from fluffle.worker.files.folder_listing import ChosenFiles
 from fluffle.worker.files.resumed_arguments import record_readings
@@ -283,7 +283,8 @@ def read_frame(
     name = Path(SOURCE)
     source = TableSource(name, ChosenFiles([name], [], []), client)
     data = read_tables(source, wanted, request, lambda _: frame_sheet(frame))
-    JOURNAL.add(f"{SOURCE} of {len(data.y):,} rows", len(data.y), description_of(data.examples))
+    rows = len(data.y)
+    current_readings().add(f"{SOURCE} of {rows:,} rows", rows, description_of(data.examples))
     return data
 
 

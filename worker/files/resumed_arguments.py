@@ -22,9 +22,10 @@ from fluffle.schemas.metadata.provenance import ExampleFacts
 from fluffle.worker.data import stored_readings
 from fluffle.worker.data.alignment import description_of
 from fluffle.worker.data.client_data import ClientData
+from fluffle.worker.data.description import Reading
 from fluffle.worker.data.fingerprints import facts_of
-from fluffle.worker.data.reader_log import JOURNAL
 from fluffle.worker.data.reading_context import needs_synthetic_rows
+from fluffle.worker.data.readings import current_readings
 from fluffle.worker.files import earlier
 from fluffle.worker.files.table_formats.sheet import NoUtf8
 
@@ -63,8 +64,9 @@ def record_readings(read: Callable[P, ClientData]) -> Callable[P, ClientData]:
             if given.get("classes") is None:
                 data = _with_classes(data, before.classes, path)
         has_newer_order = earlier.has_newer_order(data.classes, given)
-        stored_readings.record(path, choice, _facts_of(data), data.understood, has_newer_order)
-        JOURNAL.add(str(path), len(data.y), description_of(data.examples))
+        run = stored_readings.run_in_use()
+        data = replace(data, reading=Reading(path, choice, _facts_of(data), has_newer_order, run))
+        current_readings().add(str(path), len(data.y), description_of(data.examples))
         return data
 
     return read_as_before

@@ -20,8 +20,9 @@ from fluffle.worker.data.column_summaries import client_skew_warnings
 from fluffle.worker.data.description import Description
 from fluffle.worker.data.feature_encoding import Encoded, RawTable, Rule
 from fluffle.worker.data.file_cells import FileCells
-from fluffle.worker.data.reader_log import JOURNAL
+from fluffle.worker.data.reader_log import log_lines
 from fluffle.worker.data.reading_context import check_may_learn, is_at_site, lacks_files
+from fluffle.worker.data.readings import current_readings
 from fluffle.worker.files.folder_listing import stem_of, unused_files
 from fluffle.worker.files.reading_summary import format_count, format_skipped, line
 from fluffle.worker.files.study_columns.mapping_file import read_mapping
@@ -103,7 +104,7 @@ class StudyTable:
             owners = np.repeat(np.arange(len(sizes), dtype=np.int32), sizes)
             data = replace(data, owners=owners, clients=tuple(map(_client_of, mappings)))
             self._warn_of_differences(dict(zip(data.clients, fits, strict=True)))
-        JOURNAL.add(str(task.data_dir), len(data.y), description_of(data.examples))
+        current_readings().add(str(task.data_dir), len(data.y), description_of(data.examples))
         return data
 
     def read_frames(self) -> dict[str, pd.DataFrame]:
@@ -136,7 +137,7 @@ class StudyTable:
             fits[_client_of(file)] = fit = match_file(file, self._columns, mapping, np.float64)
             fit.check()
             facts = [format_count(fit.rows, "row"), *fit.notes]
-            JOURNAL.log_lines(Description(line=line(file.name, facts, [])))
+            log_lines(Description(line=line(file.name, facts, [])))
             values = {one.column: np.array(one.values) for one in fit.columns}
             for one in fit.columns:
                 if len(one.left_out):
@@ -154,7 +155,7 @@ class StudyTable:
         x = np.column_stack([values[name] for name in names])
         owners = np.repeat(np.arange(len(fits)), [len(fit.kept) for fit in fits.values()])
         for text in client_skew_warnings(Description(columns=names, clients=(*fits,)), x, owners):
-            JOURNAL.log_lines(Description(line=text, has_doubts=True))
+            log_lines(Description(line=text, has_doubts=True))
 
     def _mappings(self) -> dict[Path, TableMapping | None]:
         task = self._task
@@ -268,7 +269,7 @@ def _clients_in(folder: Path, are_folders: bool) -> dict[Path, TableMapping | No
             )
     if unused := format_skipped(unused_files(folder, [*places, *mappings.values()])):
         facts = [format_count(len(places), "client")]
-        JOURNAL.log_lines(Description(line=line(folder.resolve().name, facts, unused)))
+        log_lines(Description(line=line(folder.resolve().name, facts, unused)))
     return {
         place: read_mapping(folder, mapping) if mapping.exists() else None
         for place, mapping in mappings.items()

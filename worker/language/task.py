@@ -25,9 +25,9 @@ from fluffle.plugins.normalised_code import normalise_code
 from fluffle.schemas import UserError
 from fluffle.schemas.metadata.provenance import DataDescription
 from fluffle.worker.data.copies import signatures_of_texts
+from fluffle.worker.data.described_arrays import named_owners
 from fluffle.worker.data.description import Description, Division, with_description
 from fluffle.worker.data.partitions import BY_LABEL
-from fluffle.worker.data.reader_log import JOURNAL
 from fluffle.worker.data.reading_context import reads_by_patient
 from fluffle.worker.language.columns import Columns, columns_in
 from fluffle.worker.language.corpus import GROUP, Reader, Texts
@@ -262,10 +262,10 @@ class LanguageTask(TorchTask, label=GROUP, batch_weight=counted_labels, outputs=
                 identities=identities_in(texts, np.arange(len(texts))),
                 signatures=signatures_of_texts([one.ids for one in texts.tokens]),
             )
-            if data.owners is not None:  # in another process, the array has lost its names
-                JOURNAL.origins.add(Description(clients=data.clients), owners=data.owners)
+            # In another process, the array has lost its names.
+            owners = named_owners(data.owners, data.clients)
             self._parts[part] = TorchExamples(
-                with_description(data.x, y, about), texts, data.owners, data.clients, texts
+                with_description(data.x, y, about), texts, owners, data.clients, texts
             )
         return super()._returned(part)
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any
 
@@ -11,17 +10,16 @@ from fluffle.schemas.metadata.provenance import DataDescription, ExampleFacts
 from fluffle.schemas.metadata.table_encoding import Encoding
 from fluffle.schemas.tables.columns import encoding_of, features_of, has_files
 from fluffle.worker.data.alignment import description_of
-from fluffle.worker.data.array_origins import owner_of
 from fluffle.worker.data.column_summaries import with_summaries
 from fluffle.worker.data.declared_classes import names_of
+from fluffle.worker.data.described_arrays import owner_of
 from fluffle.worker.data.fingerprints import facts_of
 from fluffle.worker.data.nested_arrays import Examples, is_structured
-from fluffle.worker.data.reader_log import Reading
 from fluffle.worker.data.reading_context import reading_context
 from fluffle.worker.data.stored_readings import readings_of_run
 from fluffle.worker.tasks.earlier import check_order_of_classes
 from fluffle.worker.tasks.registry import load_task, users_code
-from fluffle.worker.tasks.task import StreamedTask, Task, examples_of
+from fluffle.worker.tasks.task import StreamedTask, Task, examples_of, read_for
 from fluffle.worker.tasks.torch.task import TorchTask
 
 _UNCHANGED = (Task.preprocess, TorchTask.preprocess)
@@ -37,8 +35,8 @@ def describe(task: Task, earlier: DataDescription) -> DataDescription:
     if isinstance(task, StreamedTask):  # dataset() returns only the beginning of a stream
         parts.remove("dataset")
     examples = {part: task._read[part] for part in parts if part in task._read}
-    lines = [description_of(pair).line for pair in examples.values()]
-    readings = readings_of_run([*filter(None, lines)])
+    carried = [description_of(pair).reading for pair in examples.values()]
+    readings = readings_of_run(read_for(task).files.values(), carried)
     check_order_of_classes(earlier, readings)
     files = {name: one.facts for name, one in readings.items()}
     return DataDescription(
@@ -46,16 +44,11 @@ def describe(task: Task, earlier: DataDescription) -> DataDescription:
         split_rules=earlier.split_rules,
         files=files,
         has_preprocess=getattr(task.preprocess, "__func__", None) not in _UNCHANGED,
-        parts={
-            f"{part}()": _facts_of_part(task, part, pair, [*readings.values()])
-            for part, pair in examples.items()
-        },
+        parts={f"{part}()": _facts_of_part(task, part, pair) for part, pair in examples.items()},
     )
 
 
-def _facts_of_part(
-    task: Task, part: str, examples: Examples, readings: Sequence[Reading]
-) -> ExampleFacts:
+def _facts_of_part(task: Task, part: str, examples: Examples) -> ExampleFacts:
     """Returns the facts of what a method of the task has returned."""
     x, y = examples
     has_owners = part == "dataset" and task.partition.kind == "natural"
@@ -66,7 +59,7 @@ def _facts_of_part(
         facts = facts.model_copy(update={"fingerprint": figures.fingerprint})
     # Inputs that the task has scaled have the columns of the targets' file, if their number fits.
     width = () if is_structured(x) else getattr(x, "shape", ())[-1:]
-    known = [own.columns, *(one.facts.columns for one in readings if one.line == own.line)]
+    known = [own.columns, own.reading.facts.columns if own.reading else ()]
     fitting = next((names for names in known if (len(names),) == width), ())
     columns = names_of(task.columns) or fitting
     classes = names_of(task.classes) or own.classes or ()
@@ -92,7 +85,7 @@ def encoding_at_site(task: Task, part: str) -> Encoding | None:
         suppress(Exception),
         reading_context(at_site=True),
     ):  # a model is saved without its data, too
-        return _facts_of_part(task, part, examples_of(task, part), []).table_encoding
+        return _facts_of_part(task, part, examples_of(task, part)).table_encoding
     return None
 
 
@@ -105,9 +98,9 @@ def facts_without_sites(plan: Plan) -> ExampleFacts:
         return ExampleFacts(count=0, inputs="files", fingerprint="", encoding=encoding)
     with reading_context(at_site=True), suppress(Exception):
         task = load_task(plan)
-        return _facts_of_part(task, "test", examples_of(task, "test"), [])
+        return _facts_of_part(task, "test", examples_of(task, "test"))
     with reading_context(at_site=True, without_files=True):
         own = load_task(plan, is_shared=False)  # a task keeps the rows that it has read
         with users_code(own):
-            facts = _facts_of_part(own, "dataset", examples_of(own, "dataset"), [])
+            facts = _facts_of_part(own, "dataset", examples_of(own, "dataset"))
     return facts.model_copy(update={"summaries": {}})  # those of made-up rows

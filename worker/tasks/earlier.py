@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from fluffle.schemas import UserError
 from fluffle.schemas.metadata.provenance import FIRST_RELEASE, DataDescription
-from fluffle.worker.data.reader_log import Reading
+from fluffle.worker.data.description import Reading
 from fluffle.worker.data.stored_readings import release_in_use
 from fluffle.worker.tasks.task import Task
 

@@ -14,7 +14,7 @@ from fluffle.schemas.metadata.column_mapping import TableMapping
 from fluffle.schemas.tables.columns import Columns
 from fluffle.worker.data.folds import Fold
 from fluffle.worker.data.nested_arrays import Examples
-from fluffle.worker.data.reader_log import ReadData
+from fluffle.worker.data.readings import Readings
 
 
 @dataclass(eq=False, repr=False)
@@ -51,8 +51,8 @@ class TaskInternals:
     # What is found while the task reads its data.
     #: Whether ``StudyTable`` has used the columns and the mapping.
     has_read_table: bool = False
-    #: The periods in which the task has read a part of its examples.
-    read_in: tuple[ReadData, ...] = ()
+    #: What the task's own code has read. ``readings_of`` makes it.
+    readings: Readings | None = None
     #: For the checks before a run: test examples that only the task's own code uses.
     own_test: Examples | None = None
     #: The result of ``originals_in``. It is only searched for once.

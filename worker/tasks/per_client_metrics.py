@@ -24,8 +24,8 @@ from numpy.typing import NDArray
 from fluffle.schemas import UserError
 from fluffle.schemas.metrics.client_spread import CLIENT, MEASURES, PERSONAL, spread
 from fluffle.worker.data.declared_classes import renumbered_owners
+from fluffle.worker.data.described_arrays import description_in
 from fluffle.worker.data.nested_arrays import are_continuous, labels_of
-from fluffle.worker.data.reader_log import JOURNAL
 from fluffle.worker.tasks.task import Task, examples_of
 
 #: The largest number of clients to measure. If a run has more clients, a random sample of this size
@@ -136,7 +136,7 @@ def client_names(task: Task) -> list[str]:
     owners = task.owners() if task.partition.kind == "natural" else None
     if owners is None:
         return []
-    names = JOURNAL.origins.of(owners).clients
+    names = description_in(owners).clients
     people = np.unique(np.asarray(owners))[: task.clients]
     return [names[person] if names else str(person) for person in people]
 

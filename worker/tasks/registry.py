@@ -39,8 +39,9 @@ from fluffle.schemas.tables.task_and_partition import PartitionTable, TaskTable
 from fluffle.schemas.wire.task_headers import RunTask
 from fluffle.worker.data.folds import Fold
 from fluffle.worker.data.nested_arrays import Examples, are_continuous
-from fluffle.worker.data.reader_log import JOURNAL
+from fluffle.worker.data.reader_log import log_lines
 from fluffle.worker.data.reading_context import assessed_client, reading_context
+from fluffle.worker.data.readings import Readings, recorded_in
 from fluffle.worker.data.stored_readings import rules_in_use
 from fluffle.worker.datasets import Progress
 from fluffle.worker.tasks.array_task import ArrayTask
@@ -48,7 +49,7 @@ from fluffle.worker.tasks.built_in import keras_tasks
 from fluffle.worker.tasks.built_in.synthetic import SyntheticLr
 from fluffle.worker.tasks.built_in.torch_tasks import TORCH_TASKS
 from fluffle.worker.tasks.earlier import keep_order_of_batches
-from fluffle.worker.tasks.task import StreamedTask, Task, classes_of, examples_of
+from fluffle.worker.tasks.task import StreamedTask, Task, classes_of, examples_of, readings_of
 from fluffle.worker.tasks.task_hash_check import check_same_task, warn_if_named_otherwise
 
 #: Fluffle's own tasks, by name.
@@ -282,12 +283,14 @@ def _load(
             f"partition.noise changes the arrays that dataset() returns, but {table.name} reads "
             "its training data itself. Remove partition.noise."
         )
-    with users_code(kind):
+    readings = kind._fluffle_readings.for_task()
+    with users_code(kind), recorded_in(readings):
         task = kind.of(table, partition, seed)
+    task._fluffle.readings = readings
     if task._fluffle.fold == Fold():  # a class may have its own ``of``
         task._fluffle.fold = Fold.of(table)
     if issubclass(kind, ArrayTask):  # an ArrayTask's arrays may have no known file
-        JOURNAL.log_lines()
+        log_lines()
     task.validation_share = table.validation or 0.0
     task._fluffle.stratify = table.stratify
     task._fluffle.deals_patients = deals_patients
@@ -304,7 +307,9 @@ def task_class(name: str, code: Path | None = None) -> type[Task]:
     """Returns the class of a task, without creating the task."""
     if _local.task is not None:
         return class_in_file(_local.task)
-    if (found := TASK.find(name, code)) is None:
+    with recorded_in(Readings()):  # what a file reads when it is imported belongs to its classes
+        found = TASK.find(name, code)
+    if found is None:
         check_name(name)
     return _check_task_class(found, *source_of(name))
 
@@ -315,7 +320,9 @@ def class_in_file(place: str) -> type[Task]:
     if not colon or not file.endswith(".py"):
         raise UserError(f"the task {place} must have the form my_task.py:MyTask")
     path = Path(file).resolve()
-    return _check_task_class(TASK.load(f"{path.name}:{name}", path.parent), name, str(path))
+    with recorded_in(Readings()):
+        found = TASK.load(f"{path.name}:{name}", path.parent)
+    return _check_task_class(found, name, str(path))
 
 
 def _check_task_class(found: object, name: str, where: str) -> type[Task]:
@@ -342,13 +349,16 @@ def check_name(name: str) -> None:
 
 @contextmanager
 def users_code(task: Task | type[Task]) -> Iterator[None]:
-    """Inside this context, an error becomes a UserError that names its place in the task's code."""
+    """Inside this context, an error becomes a UserError that names its place in the task's code,
+    and what is read belongs to the task.
+    """
     kind = task if isinstance(task, type) else type(task)
     try:
         with (
             nullcontext()
             if kind in TASKS.values()
-            else explain_plugin_errors("the task failed", kind)
+            else explain_plugin_errors("the task failed", kind),
+            nullcontext() if isinstance(task, type) else recorded_in(readings_of(task)),
         ):
             yield
     except UserError as error:

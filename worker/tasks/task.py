@@ -7,8 +7,9 @@ import logging
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from functools import cache, cached_property
+from functools import cache, cached_property, reduce
 from numbers import Real
+from operator import or_
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar, Literal, Self
 
@@ -43,14 +44,14 @@ from fluffle.worker.data.partitions import (
     partition,
     partition_groups,
 )
-from fluffle.worker.data.reader_log import JOURNAL, ReadData
+from fluffle.worker.data.reader_log import log_lines
+from fluffle.worker.data.readings import ClassReadings, Readings, recorded_in
 from fluffle.worker.data.spellings import are_numbers, category_indices
 from fluffle.worker.data.splits import validation_examples
 from fluffle.worker.data.stored_readings import split_rules
 from fluffle.worker.datasets import Progress
 from fluffle.worker.tasks.error_text import quoted
 from fluffle.worker.tasks.internals import TaskInternals
-from fluffle.worker.tasks.read_data import TaskReadings
 from fluffle.worker.tasks.usable_client import first_usable_client
 from fluffle.worker.type_aliases import LossOrMetric, Nested
 
@@ -126,11 +127,11 @@ class Task(ABC):
     holds_out: ClassVar[bool] = True
     sorts_batches: bool = False
     _fluffle = TaskInternals()
-    _fluffle_readings = TaskReadings()
+    _fluffle_readings = ClassReadings()
 
     def __init_subclass__(cls, **arguments: Any) -> None:
         super().__init_subclass__(**arguments)
-        cls._fluffle_readings = TaskReadings()
+        cls._fluffle_readings = ClassReadings()
 
     def __init__(self, clients: int, partition: PartitionTable, seed: int) -> None:
         self.clients = clients
@@ -512,9 +513,17 @@ def classes_of(task: Task) -> tuple[str, ...]:
     return names_of(task.classes) or description_of(_cached_examples(task, "test")).classes or ()
 
 
-def read_for(task: Task) -> ReadData:
-    """Returns what the program and the task have read for the task's examples."""
-    return task._fluffle_readings.with_own(task._fluffle.read_in)
+def readings_of(task: Task) -> Readings:
+    """Returns the record of what the task's own code reads."""
+    if task._fluffle.readings is None:
+        task._fluffle.readings = task._fluffle_readings.for_task()
+    return task._fluffle.readings
+
+
+def read_for(task: Task) -> Readings:
+    """Returns what the script, the task's file and the task have read for the task's examples."""
+    own = readings_of(task)
+    return reduce(or_, [*task._fluffle_readings.before, own])
 
 
 def model_function(task: Task) -> str:
@@ -542,10 +551,9 @@ def positive_of(task: Task) -> int | None:
 def _cached_examples(task: Task, part: str) -> Examples:
     """Returns the examples, which are read only once, since a second reading may differ."""
     if part not in task._read:
-        found = task._read.setdefault(part, _read_examples(task, part))
-        task._fluffle_readings.note_use()
-        task._fluffle.read_in += (JOURNAL.period,)
-        JOURNAL.log_lines(description_of(found))
+        with recorded_in(readings_of(task)):
+            found = task._read.setdefault(part, _read_examples(task, part))
+        log_lines(description_of(found))
     return task._read[part]
 
 

@@ -18,7 +18,7 @@ from fluffle import Examples, Experiment, Task, UserError
 from fluffle.schemas.tables.task_and_partition import PartitionTable, TaskTable
 from fluffle.worker.checks.client_data import check_client_data
 from fluffle.worker.checks.data_warnings import warn_about_data
-from fluffle.worker.data.reader_log import JOURNAL
+from fluffle.worker.data.reader_log import log_lines
 from fluffle.worker.engines.tensorflow.dry_run import try_out
 from fluffle.worker.tasks.keras.losses import compile_model
 from fluffle.worker.tasks.task import examples_of
@@ -29,7 +29,7 @@ pytestmark = [pytest.mark.tensorflow, pytest.mark.slow]
 @pytest.fixture
 def said(said: list[str]) -> list[str]:
     """Without what is still to be said of files that earlier tests have read."""
-    JOURNAL.log_lines()
+    log_lines()
     said.clear()
     return said
 

@@ -14,7 +14,8 @@ from fluffle import ClientData, Examples, Task, UserError, run
 from fluffle.base.logs import command_logging
 from fluffle.schemas.tables.task_and_partition import PartitionTable
 from fluffle.sweeps.run_execution import only_warnings
-from fluffle.worker.data.reader_log import JOURNAL
+from fluffle.worker.data.reader_log import log_lines
+from fluffle.worker.data.readings import end_run
 from fluffle.worker.tasks.task import examples_of
 
 TREES = "trees.csv: 4 rows"
@@ -24,14 +25,14 @@ TREES = "trees.csv: 4 rows"
 def quiet() -> Iterator[None]:
     """As in a new script: nothing was read, and nothing listens until a run begins."""
     with listening():
-        JOURNAL.log_lines()
-    JOURNAL.end_run()
+        log_lines()
+    end_run()
     logger = logging.getLogger("fluffle")
     before = logger.level
     logger.setLevel(logging.WARNING)
     yield
     logger.setLevel(before)
-    JOURNAL.end_run()
+    end_run()
 
 
 def read(line: str = TREES) -> ClientData:
@@ -56,7 +57,7 @@ def run_of(make: Any) -> list[str]:
         task = Trees(1, PartitionTable(), 0)
         for part in ("dataset", "test", "dataset"):
             examples_of(task, part)
-    JOURNAL.end_run()
+    end_run()
     return lines
 
 

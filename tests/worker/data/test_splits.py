@@ -16,7 +16,7 @@ import fluffle as fl
 from fluffle.schemas.tables.task_and_partition import TaskTable
 from fluffle.worker.checks.held_out import check_auc_can_decide, held_out_warnings
 from fluffle.worker.data.date_parsing import as_times
-from fluffle.worker.data.reader_log import JOURNAL
+from fluffle.worker.data.readings import end_run
 from fluffle.worker.tasks.internals import TaskInternals
 from fluffle.worker.tasks.task import examples_of, positive_of
 from tests.worker.data.split_tasks import task_of
@@ -34,7 +34,7 @@ def read(table: pd.DataFrame, **more: Any) -> fl.ClientData:
 
 @pytest.fixture(autouse=True)
 def new_script() -> None:
-    JOURNAL.end_run()
+    end_run()
 
 
 @pytest.mark.parametrize("seed", range(4))

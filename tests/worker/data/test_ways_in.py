@@ -17,7 +17,7 @@ from fluffle.aggregator.ledger.provenance import PROVENANCE
 from fluffle.schemas.tables.task_and_partition import PartitionTable, TaskTable
 from fluffle.worker.checks.client_data import check_client_data
 from fluffle.worker.data.copies import originals_of, share_in_training
-from fluffle.worker.data.reader_log import JOURNAL
+from fluffle.worker.data.readings import end_run
 from fluffle.worker.language.text_files import rows_of
 from fluffle.worker.tasks.pickling import reducer_for
 from fluffle.worker.tasks.task import examples_of
@@ -42,7 +42,7 @@ SAID = {
 def own_files():
     """Later runs must not compare the files that a test has read."""
     yield
-    JOURNAL.end_run()
+    end_run()
 
 
 class Federation:

@@ -26,8 +26,8 @@ from fluffle.schemas import UserError
 from fluffle.schemas.metadata.column_mapping import TableMapping
 from fluffle.schemas.tables.columns import Columns
 from fluffle.schemas.tables.task_and_partition import PartitionTable
-from fluffle.worker.data.reader_log import JOURNAL
 from fluffle.worker.data.reading_context import reading_context
+from fluffle.worker.data.readings import end_run
 from fluffle.worker.language.text_files import rows_of
 from tests.scans import AGE, IMAGE, MASK, PATIENT, save
 from tests.workbooks import save_workbook
@@ -53,7 +53,7 @@ ODD_CELLS = [
 def _here(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     yield
-    JOURNAL.end_run()
+    end_run()
 
 
 @contextmanager

@@ -10,7 +10,7 @@ import pytest
 from PIL import Image
 
 import fluffle as fl
-from fluffle.worker.data.reader_log import JOURNAL
+from fluffle.worker.data.readings import end_run
 from fluffle.worker.tasks.internals import TaskInternals
 from tests.scans import AGE, save
 from tests.worker.files.scan_checks import ONES, declared, fit
@@ -19,7 +19,7 @@ from tests.worker.files.scan_checks import ONES, declared, fit
 @pytest.fixture(autouse=True)
 def _forget_readings():
     yield
-    JOURNAL.end_run()
+    end_run()
 
 
 def tables(top, _):

@@ -17,7 +17,7 @@ from fluffle.worker.data.description_diff import compare, refuse_differences
 from fluffle.worker.data.nested_arrays import Examples
 from fluffle.worker.data.stored_readings import readings_of_run
 from fluffle.worker.tasks.array_task import ArrayTask
-from fluffle.worker.tasks.task import examples_of
+from fluffle.worker.tasks.task import examples_of, read_for
 
 
 def check_parts(task: ArrayTask, warn: Callable[[str], None]) -> None:
@@ -30,7 +30,7 @@ def check_parts(task: ArrayTask, warn: Callable[[str], None]) -> None:
     if len(getattr(test.x, "shape", ())) > 1 and test.y is not None:
         task._fluffle.own_test = test
     # Without test(), evaluate() may have read any file.
-    readings = readings_of_run([]).items()
+    readings = readings_of_run(read_for(task).files.values()).items()
     others = {name: Description(classes=one.facts.classes) for name, one in readings}
     if test.y is not None:
         others = {"test()": description_of(test)}

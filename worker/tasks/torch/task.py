@@ -28,8 +28,7 @@ from fluffle.schemas.other_names import advice_for_object, explains_arguments
 from fluffle.schemas.tables.columns import has_files
 from fluffle.schemas.tables.task_and_partition import PartitionTable, TaskTable
 from fluffle.worker.data.alignment import description_of
-from fluffle.worker.data.description import Description
-from fluffle.worker.data.reader_log import JOURNAL
+from fluffle.worker.data.described_arrays import named_owners
 from fluffle.worker.tasks.internals import TaskInternals
 from fluffle.worker.tasks.task import Task, check_no_share, examples_of
 from fluffle.worker.tasks.torch.data import (
@@ -484,7 +483,7 @@ def torch_task(
         own["validation"] = lambda self: validation
     if owners is not None:
         names, numbers = np.unique(np.asarray(owners), return_inverse=True)
-        JOURNAL.origins.add(Description(clients=tuple(map(str, names))), owners=numbers)
+        numbers = named_owners(numbers, tuple(map(str, names)))
         own |= {"owners": lambda self: numbers, "test_owners": lambda self: None}
         own |= {"is_natural": False, "clients_of_data": len(names)}
     elif clients := clients_of(datasets):

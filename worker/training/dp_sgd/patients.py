@@ -11,7 +11,7 @@ from fluffle.schemas import UserError
 from fluffle.schemas.tables.columns import group_of
 from fluffle.worker.data.alignment import description_of
 from fluffle.worker.data.nested_arrays import Examples, count_examples, leaves
-from fluffle.worker.data.reader_log import ReadData
+from fluffle.worker.data.readings import Readings
 from fluffle.worker.tasks.per_client_metrics import Indices
 from fluffle.worker.tasks.registry import TASKS
 from fluffle.worker.tasks.task import Task, examples_of, read_for
@@ -19,7 +19,7 @@ from fluffle.worker.training.interface import PrivacyUnit
 
 #: What had been read for the examples that were refused. A notebook's cell that is run again may
 #: make a new task of the same examples, without reading anything.
-_REFUSED: dict[bytes, ReadData] = {}
+_REFUSED: dict[bytes, Readings] = {}
 _HASHED_ROWS = 64
 
 
@@ -37,9 +37,9 @@ def privacy_unit(task: Task) -> PrivacyUnit:
     has_groups = about.groups is not None and len(about.groups) == count
     readings = task._fluffle_readings
     read = read_for(task)
-    if _REFUSED and not (read.has_data or has_groups):
+    if _REFUSED and not (read.widths or has_groups):
         read = _REFUSED.get(_fingerprint(examples), read)
-        readings.periods.append(read)
+        readings.before.append(read)
     # The task may have made new arrays, which have no description.
     is_of_split = not about.division.line and count in read.dependent_splits
     if is_of_split or about.division.depends_on_others:

@@ -13,12 +13,11 @@ from fluffle.schemas import Plan
 from fluffle.schemas.metadata.table_encoding import ENCODING_SUFFIX
 from fluffle.site.training_process.protocol import FileChunk, ReadChunk, Save, Saved
 from fluffle.worker.data.declared_classes import names_of
-from fluffle.worker.data.reader_log import JOURNAL
 from fluffle.worker.engines.model_files import BEST, saves_trained
 from fluffle.worker.engines.registry import engine_for
 from fluffle.worker.tasks.data_description import encoding_at_site
 from fluffle.worker.tasks.registry import users_code
-from fluffle.worker.tasks.task import Task
+from fluffle.worker.tasks.task import Task, read_for
 
 
 class Scratch:
@@ -75,8 +74,8 @@ def _write_model(task: Task, plan: Plan, request: Save, stem: Path) -> Path:
 
 
 def _write_encoding(task: Task, file: Path) -> None:
-    # The check spares other tasks a further reading of their data.
-    encoding = encoding_at_site(task, "dataset") if JOURNAL.has_tables else None
+    # The check spares tasks without a table a further reading of their data.
+    encoding = encoding_at_site(task, "dataset") if any(read_for(task).widths) else None
     if encoding is None:
         return
     if mapping := task._fluffle.mapping:
