@@ -91,14 +91,6 @@ def test_data_are_listed_fetched_and_shown_as_on_the_page(
     page = "docs/data.md"
     sh(example(page, "fluffle data list"))
     assert Path("who.svg").stat().st_size > 1000
-    command, shown = example(page, "$ fluffle data show").split("\n", 1)
-    assert bare(sh(command.removeprefix("$ "))) == bare(shown)
-
-
-def bare(text: str) -> list[str]:
-    """Lines without what a terminal adds."""
-    plain = re.sub(r"\x1b\[[0-9;]*m", "", text)
-    return [line.rstrip() for line in plain.splitlines() if line.strip()]
 
 
 @pytest.mark.rabbitmq

@@ -53,7 +53,7 @@ def warn_about_data(task: Task, model: keras.Model, has_test: bool = True) -> No
         log.debug("looking for doubts about the examples failed", exc_info=True)
 
 
-def warn_without_model(task: Task, has_test: bool, has_inputs: bool, of_classes: bool) -> None:
+def warn_without_model(task: Task, has_test: bool, of_classes: bool) -> None:
     """Like ``warn_about_data``, for a task without a Keras model.
 
     of_classes: whether the targets are classes.
