@@ -48,7 +48,7 @@ def task_of(make, train, test):
 def test_pairs_of_data_frames(make, join, case, said):
     x = pd.DataFrame(np.random.default_rng(0).normal(size=(40, 2)), columns=["a", "b"])
     pair = FRAMES[case](x, (x.a > 0).astype(int))
-    warn_without_model(task_of(make, join({"a": pair, "b": pair}), pair), True, True, False)
+    warn_without_model(task_of(make, join({"a": pair, "b": pair}), pair), True, False)
     assert {one for one in WARNINGS if one in " ".join(said)} == {case} & WARNINGS
 
 
