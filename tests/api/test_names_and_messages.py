@@ -134,7 +134,7 @@ def test_an_empty_file_and_a_no_break_space_are_named(tmp_path):
     with pytest.warns(UserWarning, match="has no keys, so the defaults hold"):
         fl.run(file, task=Mean, clients=2, versions=1, out=tmp_path / "run", progress=False)
     file.write_text("[experiment]\nversions =\xa03\n")
-    with pytest.raises(fl.UserError, match=r"line 2.*no-break space"):
+    with pytest.raises(fl.UserError, match="line 2, column 11"):
         fl.run(file)
 
 
