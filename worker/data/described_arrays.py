@@ -66,7 +66,7 @@ def named_owners(owners: Any, clients: tuple[str, ...]) -> Any:
 
 def is_described(array: Any) -> bool:
     """Returns whether the array, or one of which it is a view, has a description."""
-    return _memory_of(array) is not None
+    return isinstance(array, np.ndarray) and _memory_of(array) is not None
 
 
 def description_in(array: Any) -> Description:
@@ -78,6 +78,11 @@ def description_in(array: Any) -> Description:
         found = replace(found, columns=())
     has_all_rows = found.groups is not None and array.shape[:1] == found.groups.shape
     return found if has_all_rows and array.strides[0] > 0 else replace(found, groups=None)
+
+
+def reduced_array(array: Any) -> tuple[Any, ...]:
+    """Returns how to pickle an array with its description, which NumPy's own pickle leaves out."""
+    return described, (np.lib.stride_tricks.as_strided(array), description_in(array))
 
 
 def owner_of(array: Any) -> Any:

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 from fluffle.base.global_random import generator_of, library_of
 from fluffle.worker.data.alignment import description_of
 from fluffle.worker.data.batched_sources import are_batches, batches_to_arrays
+from fluffle.worker.data.described_arrays import is_described, reduced_array
 from fluffle.worker.data.description import with_description
 from fluffle.worker.keras_internals import compiled_with, layers_of
 from fluffle.worker.tasks.keras.clone import copy_model, custom_objects_scope
@@ -27,6 +28,8 @@ def reducer_for(task: Task) -> Callable[[Any], Any]:
     def reduced(value: Any) -> Any:
         if library := library_of(value):
             return generator_of, (library,)
+        if is_described(value):
+            return reduced_array(value)
         for part, examples in given.items():
             if value is examples and are_batches(value):
                 again = None if task.sorts_batches else lambda: value

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import io
 import pickle
 import weakref
 from dataclasses import replace
@@ -17,9 +18,11 @@ from fluffle.schemas.metadata.provenance import DataDescription
 from fluffle.schemas.tables.task_and_partition import PartitionTable
 from fluffle.worker.checks.held_out import held_out_warnings
 from fluffle.worker.data.alignment import description_of
+from fluffle.worker.data.described_arrays import description_in
 from fluffle.worker.data.readings import end_run
 from fluffle.worker.data.stored_readings import reading_as
 from fluffle.worker.tasks.data_description import describe
+from fluffle.worker.tasks.pickling import reducer_for
 from fluffle.worker.tasks.registry import class_in_file
 from fluffle.worker.tasks.task import examples_of
 from fluffle.worker.training.dp_sgd.patients import privacy_unit
@@ -89,6 +92,20 @@ def test_views_keep_the_description_of_their_own_data_and_computed_arrays_have_n
     assert description_of((other.x, other.y)).classes == ("ill", "well")
     about = description_of((data.x[:, ::-1], 1 - data.y))
     assert (about.columns, about.classes) == ((), None)
+
+
+def test_the_arrays_of_a_script_reach_other_processes_with_their_description(
+    tmp_path: Path,
+) -> None:
+    data = fl.read_csv(tmp_path / "a.csv", target="ill", client="patient")
+    reducer = reducer_for(class_of(tmp_path, "any", "", False)(1, PartitionTable(), 0))
+    sender = type("Sender", (pickle.Pickler,), {"reducer_override": staticmethod(reducer)})
+    sender(sent := io.BytesIO()).dump((data.x[2:], data.y[2:], data.owners))
+    x, y, owners = pickle.loads(sent.getvalue())
+    assert (x.tolist(), y.tolist()) == (data.x[2:].tolist(), data.y[2:].tolist())
+    about = description_of((x, y))
+    assert (about.columns, about.classes) == (("age",), ("a", "b"))
+    assert description_in(owners).clients == data.clients
 
 
 def test_the_memory_of_data_is_freed_with_their_last_view() -> None:
