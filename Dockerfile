@@ -26,6 +26,9 @@ RUN pip wheel --no-deps --no-build-isolation --wheel-dir /wheel .
 # Collects what the images install. They are built again only if these files change.
 FROM wheel AS lists
 COPY requirements requirements
+# choose_list.py decodes a project's requirements with this package.
+RUN sed -n '/^webencodings==/,/[^\\]$/p' requirements/aggregator.txt > /tmp/decoder.txt \
+    && pip install --require-hashes --requirement /tmp/decoder.txt
 COPY deploy/choose_list.py .
 ARG PROJECT=
 RUN case "/$PROJECT/" in //?* | */../*) \
