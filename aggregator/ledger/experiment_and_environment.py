@@ -4,7 +4,7 @@ environment.
 ``experiment.toml`` has every setting, defaults included. ``environment.json`` has the versions
 of packages on the machine that led the run, and the place of the data, with a new entry after each
 change. Each entry also lists the devices on which workers trained. The ledger records the machine's
-``numeric_platform``.
+``numeric_platform``. ``.inputs.json`` lists the files that no export may replace.
 """
 
 from __future__ import annotations
@@ -23,13 +23,16 @@ from typing import Any
 
 import numpy as np
 
+from fluffle.aggregator.ledger.folder_contents import holds_runs
 from fluffle.base.durable_files import replace_file
+from fluffle.base.input_files import given_inputs, opened_inputs
 from fluffle.base.toml_text import to_toml
 from fluffle.schemas import Experiment
 from fluffle.schemas.tables.device_tables import HARDWARE_COLUMNS, TRACE_COLUMNS, parse_rows
 
 EXPERIMENT = "experiment.toml"
 ENVIRONMENT = "environment.json"
+_INPUTS = ".inputs.json"
 #: The keys of [devices] that name a table's file. Each key has two values: the file in the run
 #: folder to which the table is copied, and the table's columns.
 TABLES = {
@@ -77,6 +80,7 @@ def write_record(folder: Path, experiment: Experiment, data: Path | None = None)
         f"{EXPERIMENT}\n\n"
     )
     replace_file(folder / EXPERIMENT, head + to_toml(document))
+    record_inputs(folder)
     now = _environment() | ({"data": str(data)} if data else {})
     with _WRITING:
         known = read_environments(folder)
@@ -84,6 +88,30 @@ def write_record(folder: Path, experiment: Experiment, data: Path | None = None)
         if last != now:
             since = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime())
             _write_environments(folder, [*known, {"since": since, **now}])
+
+
+def record_inputs(folder: Path) -> None:
+    """Add the files that this process has read to the run's list of them. Each has two paths, so
+    that it is found whether the run folder moves alone or with its project. Raises: OSError.
+    """
+    opened = opened_inputs(lambda file: any(map(holds_runs, file.parents[:3])))
+    files = [*given_inputs(), *opened]
+    names = {*map(str, files), *(os.path.relpath(file, folder.resolve()) for file in files)}
+    known = _input_names(folder)
+    if not names <= known:
+        replace_file(folder / _INPUTS, json.dumps(sorted(names | known)), durable=False)
+
+
+def recorded_inputs(folder: Path) -> list[Path]:
+    """Returns the paths that ``record_inputs`` has stored."""
+    return [folder / name for name in _input_names(folder)]
+
+
+def _input_names(folder: Path) -> set[str]:
+    try:
+        return {*map(str, json.loads((folder / _INPUTS).read_bytes()))}
+    except (OSError, ValueError, TypeError):
+        return set()
 
 
 def record_device(folder: Path, device: str) -> None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 import logging
 from typing import TYPE_CHECKING, Any
 
+from fluffle.base.input_files import watch_reading
 from fluffle.plugins import OWN
 
 if TYPE_CHECKING:
@@ -110,6 +111,8 @@ OWN.update(
         "fluffle.datasets": "fluffle.worker.datasets:RECIPES",
     }
 )
+
+watch_reading()  # a script reads its data before it calls Fluffle
 
 
 def __getattr__(name: str) -> Any:

@@ -44,6 +44,12 @@ def _main() -> None:
                 sys.stdout.flush()  # otherwise Python does this at exit, and prints its own error
     except UserError as error:
         _end(error)
+    except PermissionError as error:  # such as another user's run folder
+        if error.filename is None:
+            raise
+        _end(
+            UserError(f"Cannot open {error.filename}: {error.strerror}. Ask its owner for access.")
+        )
     except OSError as error:
         from fluffle.aggregator.ledger.disk import is_disk_error
 

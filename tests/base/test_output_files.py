@@ -10,6 +10,7 @@ from typer.testing import CliRunner
 
 from fluffle.commands.app import app
 from fluffle.schemas import UserError
+from fluffle.site.setup.certificates import make_authority, make_request
 from fluffle.worker.services.answer_journal import AnswerJournal
 from tests.runs import write_run
 
@@ -30,7 +31,12 @@ def contents(folder: Path) -> dict[str, bytes]:
         ("export", "run", "--format", "jsonl", "--out", "run/weights"),
         ("report", "run", "--out", "."),
         ("report", "run", "--out", "mine"),
+        ("export", "run", "--format", "saved_model", "--out", "mine"),
         ("broker", "definitions", "experiment.toml", "passwords"),
+        ("broker", "users", ".", "--redraw", "worker"),
+        ("broker", "remove", "worker", "--passwords", "."),
+        ("site", "invite", "north", "passwords", "--broker", "amqps://b/%2F"),
+        ("data", "show", "synthetic", "--out", "experiment.toml"),
     ],
 )
 def test_what_is_of_another_kind_is_not_written_over(
@@ -40,14 +46,15 @@ def test_what_is_of_another_kind_is_not_written_over(
     write_run(tmp_path / "run")
     monkeypatch.chdir(tmp_path)
     (tmp_path / "mine").mkdir()
-    for name in ("experiment.toml", "report.html", "accuracy.svg", "mine/report.html"):
-        (tmp_path / name).write_text("<title>My report</title>")
+    names = ("experiment.toml", "report.html", "accuracy.svg", "worker", "north.invitation.json")
+    for name in (*names, "mine/report.html"):
+        (tmp_path / name).write_text("<title>My report</title>\n<p>")
     before = contents(tmp_path)
     # When a command is told to write there
     done = CliRunner().invoke(app, words)
     # Then it says so in one line, and nothing has changed
     assert isinstance(done.exception, UserError), done.output
-    assert "already exists" in str(done.exception)
+    assert "Nothing was changed." in str(done.exception)
     assert "\n" not in str(done.exception)
     assert contents(tmp_path) == before
 
@@ -60,6 +67,24 @@ def test_what_was_written_before_is_written_again(
     for _ in range(2):
         done = CliRunner().invoke(app, ("export", "run", "--format", "csv", "--out", "a.csv"))
         assert done.exit_code == 0, done.exception
+
+
+def test_a_certificate_replaces_only_an_earlier_one_of_its_site(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    make_authority(Path())
+
+    def sign(name: str, *more: str) -> str:
+        request = str(make_request(Path(), name))
+        words = ["site", "sign", name, request, "--ca", "ca.pem", "--ca-key", "ca.key", *more]
+        return str(CliRunner().invoke(app, words).exception or "")
+
+    assert sign("north") == sign("north") == ""
+    assert "is an input" in sign("ca")
+    assert "is an input" in sign("north", "--out", "north.request.pem")
+    Path("broker.pem").write_bytes(Path("ca.pem").read_bytes())
+    assert "already exists" in sign("broker")
 
 
 def test_a_password_is_one_line(tmp_path: Path) -> None:

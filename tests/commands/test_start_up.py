@@ -42,7 +42,7 @@ def test_the_status_imports_no_service(tmp_path):
     run.die()
     modules = imported_by("status", tmp_path)
     assert not modules & {"pika", "fluffle.aggregator.coordinator.coordinator"}
-    assert len(ours(modules)) <= 190, ours(modules)
+    assert len(ours(modules)) <= 200, ours(modules)
 
 
 def test_a_sites_command_imports_no_other_command():

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import http.client
 import json
+import os
 import subprocess
 from contextlib import closing
 from typing import Any
@@ -33,6 +34,20 @@ def test_the_run_is_on_the_page_and_goes_on_there(stack):
             > before
         ),
     )
+
+
+def test_only_the_owner_and_the_services_can_read_the_run(stack):
+    def can_read(uid: int) -> bool:
+        read = ["cat", f"{stack.folder.name}/experiment.toml"]
+        user = {"user": uid, "group": stack.gid, "extra_groups": []} if os.getuid() == 0 else {}
+        done = subprocess.run(read, cwd=stack.folder.parent, capture_output=True, **user)
+        return done.returncode == 0
+
+    assert stack.folder.stat().st_mode & 0o777 == 0o700
+    assert can_read(stack.uid)
+    assert os.getuid() != 0 or not can_read(stack.uid + 1)
+    assert stack.name in {run["label"] for run in event(stack.page_port)["runs"]}
+    assert "running" in stack.compose("run", "--rm", "tools", "show", f"runs/{stack.name}")
 
 
 def test_the_page_sees_the_broker_and_who_works_there(stack):

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import shutil
 import socket
+import subprocess
 import sys
 from pathlib import Path
 
@@ -10,7 +12,7 @@ import pytest
 
 from fluffle.base.errors import UserError
 from fluffle.config.lookup import load_source
-from fluffle.hosts import host_supervisor
+from fluffle.hosts import host_supervisor, ssh
 from fluffle.hosts.agent import main
 from fluffle.hosts.group import Hosts
 from fluffle.hosts.hosts_file import HostsFile
@@ -21,6 +23,7 @@ from fluffle.schemas import Plan
 from fluffle.schemas.metadata.provenance import DataDescription
 from tests.hosts.machines import Rental
 from tests.integration.processes import wait_until
+from tests.left_out import Lack
 
 
 def test_a_question_of_a_login_script_is_named_and_not_answered(
@@ -50,6 +53,15 @@ def test_a_question_of_a_login_script_is_named_and_not_answered(
     reply = host.home / "reply"
     wait_until(lambda: reply.exists() and reply.read_text())
     assert reply.read_text() == "[]\n"
+
+
+@pytest.mark.skipif(not shutil.which("ssh"), reason=Lack.SSHD)
+def test_a_host_gets_no_agent_although_the_user_forwards_it(tmp_path: Path) -> None:
+    (config := tmp_path / "config").write_text("ForwardAgent yes\nForwardX11 yes\n")
+    (file := tmp_path / "hosts.txt").write_text(f"ssh -F {config} 127.0.0.1\n")
+    command = ssh._command(HostsFile(file).destinations[0], "-G")  # only prints the settings
+    settings = subprocess.check_output(command, text=True).splitlines()
+    assert {"forwardagent no", "forwardx11 no"} <= set(settings)
 
 
 @pytest.mark.parametrize("address", ["127.0.0.1", "0.0.0.0"])

@@ -80,7 +80,7 @@ def export(log: LogFile, out: Path | None = None) -> None:
     if out is None:
         sys.stdout.write(text)
         return
-    check_output_file(out, [".csv"], "--out")
+    check_output_file(out, [".csv"], "--out", [log])
     with explain_os_errors(f"write {out}"):
         out.write_text(text, encoding="utf-8")
     typer.echo(f"{out}: {len(entries)} entries")

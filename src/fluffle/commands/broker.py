@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from fluffle.base.errors import UserError
+from fluffle.base.output_files import check_output_file, check_own_file, explain_os_errors
 from fluffle.commands import options
 
 if TYPE_CHECKING:
@@ -106,6 +107,8 @@ def remove(
     passwords: The folder of password files. The user's file is deleted.
     """
     _check_name(user)
+    if passwords is not None:
+        check_own_file(_file_of(passwords, user), _is_password)
     if api:
         from fluffle.broker.admin.management_api import Management
 
@@ -144,7 +147,6 @@ def definitions(
     declared: Include the exchanges and queues. The aggregator's user then has no right to create
     exchanges and queues.
     """
-    from fluffle.base.output_files import check_output_file, explain_os_errors
     from fluffle.broker.admin.definitions import definitions_of
     from fluffle.broker.admin.permissions import admin_rights
 
@@ -276,6 +278,9 @@ def keep_passwords(
     words = {}
     if unknown := [name for name in redraw if name not in names]:
         raise UserError(f"--redraw {unknown[0]}: choose one of {', '.join(names)}")
+    for name in names:
+        if name in redraw or (given or {}).get(f"{name.upper()}_PASSWORD"):
+            check_own_file(_file_of(folder, name), _is_password)
     try:
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         for name in names:
@@ -298,6 +303,10 @@ def keep_passwords(
     except OSError as error:
         raise UserError(f"Cannot store passwords in {folder}: {error.strerror}") from None
     return words
+
+
+def _is_password(content: bytes) -> bool:
+    return re.fullmatch(r".{1,1024}", content.decode().strip()) is not None
 
 
 def _file_of(folder: Path, name: str) -> Path:

@@ -8,6 +8,8 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from fluffle.base.errors import UserError
+from fluffle.base.output_files import check_output_file
 from fluffle.commands import options
 from fluffle.commands.summary import print_json
 from fluffle.schemas import Experiment
@@ -75,6 +77,10 @@ def data_show(
     from fluffle.monitor.terminal_display import Display
     from fluffle.results.label_heatmap import as_text, draw
 
+    if out is not None:
+        if not out.suffix:  # Matplotlib would add an ending, and so write another file
+            raise UserError(f"--out {out} has no ending. Add .svg, .pdf or .png.")
+        check_output_file(out, [".svg", ".pdf", ".png"], "--out")
     with Display(name) as display:
         shares = _shares(name, partition, clients, settings or [], display.fetching)
     if json:

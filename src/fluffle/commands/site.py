@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from types import ModuleType
 from typing import TYPE_CHECKING, Annotated
@@ -14,12 +15,12 @@ import typer
 from filelock import FileLock
 
 from fluffle.base.errors import MayPass, UserError, requires_extra
-from fluffle.base.output_files import check_output_file
+from fluffle.base.output_files import check_output_file, check_own_file
 from fluffle.commands import broker, options, site_studies
 from fluffle.commands.site_studies import Folder
 from fluffle.site.setup.file_writing import write_file
 from fluffle.site.setup.folder import AUDIT, PASSWORD, POLICY, SITE, SiteFolder
-from fluffle.site.setup.invitation import Invitation
+from fluffle.site.setup.invitation import KIND, Invitation
 
 if TYPE_CHECKING:
     from fluffle.broker.rabbitmq.worker_port import RabbitMQWorkerPort
@@ -87,7 +88,12 @@ def invite(
         )
     vhost = vhost or unquote(parts.path[1:]) or "/"
     file = out or Path(f"{name}.invitation.json")
-    check_output_file(file, [".json"], "--out")
+    inputs = [*filter(None, (policy, ca, tls_ca, api_password_file))]
+    inputs += [passwords / name] if passwords else []
+    if out is None:
+        check_own_file(file, lambda content: KIND.encode() in content, inputs)
+    else:
+        check_output_file(out, [".json"], "--out", inputs)
     if policy is not None:
         SitePolicy.read(policy)
     try:
@@ -268,7 +274,10 @@ def sign(
     broker.check_site_name(name)
     keys = _keys()
     file = out or Path(f"{name}.pem")
-    check_output_file(file, [".pem"], "--out")
+    if out is None:
+        check_own_file(file, partial(keys.is_of_site, name), [request, ca, ca_key])
+    else:
+        check_output_file(out, [".pem"], "--out", [request, ca, ca_key])
     write_file(file, keys.sign(name, request, ca, ca_key, days))
     typer.echo(f"Send {file} to {name}. Key (SHA-256): {keys.fingerprint(request)}")
 

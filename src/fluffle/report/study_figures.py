@@ -41,6 +41,7 @@ def figures_of(result: StudyResult) -> dict[str, Callable[[StudyResult], Figure]
 
 def save_study_figures(result: StudyResult, out: Path) -> Iterator[tuple[str, str]]:
     """Write SVG and PDF files. Yields the name and the SVG of each figure that can be drawn."""
+    style.check_figure_files(out, figures_of(result))
     for name, draw in figures_of(result).items():
         try:
             with mpl.rc_context(style.RC):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import io
 import re
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 from textwrap import wrap
 from typing import Any
@@ -16,6 +16,8 @@ from matplotlib.lines import Line2D
 from matplotlib.textpath import TextPath
 from matplotlib.ticker import FuncFormatter
 
+from fluffle.base.durable_files import replace_file
+from fluffle.base.output_files import check_own_file
 from fluffle.report.fonts import FONT, choose_fonts, families_for, without_glyph_warnings
 
 
@@ -209,16 +211,33 @@ def _wrapped(text: str, room: float) -> str:
     return text if width <= room else "\n".join(wrap(text, max(8, int(len(text) * room / width))))
 
 
+def check_figure_files(folder: Path, names: Iterable[str]) -> None:
+    """Raises: UserError if figures with these names would replace files of the user."""
+    for name in names:
+        for kind in ("svg", "pdf"):
+            check_own_file(folder / f"{name}.{kind}", _is_saved_here)
+
+
+def _is_saved_here(content: bytes) -> bool:
+    """Matplotlib dates a figure unless ``save`` forbids it, and editors write another beginning."""
+    is_dated = b"<dc:date>" in content or b"/CreationDate" in content
+    is_unedited = content.startswith(b"%PDF") or b"<!DOCTYPE svg" in content[:200]
+    return is_unedited and b"Matplotlib" in content and not is_dated
+
+
 def save(figure: Figure, folder: Path, name: str) -> str:
     """Save ``name.svg`` and ``name.pdf``, always the same bytes; returns the SVG's text."""
-    svg = folder / f"{name}.svg"
+    svg, pdf = io.BytesIO(), io.BytesIO()
     choose_fonts(figure)
     with mpl.rc_context(RC), without_glyph_warnings():
-        figure.savefig(svg, metadata={"Date": None})
+        figure.savefig(svg, format="svg", metadata={"Date": None})
         # The layout is final, and computing it again takes as long as drawing.
         figure.set_layout_engine("none")
-        figure.savefig(folder / f"{name}.pdf", metadata={"CreationDate": None})
-    return svg.read_text(encoding="utf-8")
+        figure.savefig(pdf, format="pdf", metadata={"CreationDate": None})
+    # Half of a figure would not be recognised as Fluffle's.
+    replace_file(folder / f"{name}.svg", svg.getvalue(), durable=False)
+    replace_file(folder / f"{name}.pdf", pdf.getvalue(), durable=False)
+    return svg.getvalue().decode()
 
 
 def inline(svg: str, name: str) -> str:

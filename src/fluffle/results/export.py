@@ -1,9 +1,7 @@
 """Exports: writes a run's results for other programs.
 
 To export metrics, or weights as NumPy arrays, only the run folder is needed. To export a model,
-its framework is needed, too. If the names of the columns or classes are known, they are written
-beside the model: ``model.names.json``, with ``task.threshold``. So is the encoding of a table:
-``model.encoding.json``.
+its framework is needed, too.
 """
 
 from __future__ import annotations
@@ -12,7 +10,7 @@ import json
 import logging
 import shutil
 from collections.abc import Callable, Sequence
-from contextlib import nullcontext, suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -30,7 +28,7 @@ from fluffle.aggregator.strategies.base import model_of
 from fluffle.base.command_lines import shell_command
 from fluffle.base.logs import warn
 from fluffle.base.memory import release_memory
-from fluffle.base.output_files import check_output_file, explain_os_errors
+from fluffle.base.output_files import check_output_file, check_own_file, explain_os_errors
 from fluffle.base.sizes import human_bytes
 from fluffle.results.clients_file import number_of
 from fluffle.results.model_loading import (
@@ -43,11 +41,12 @@ from fluffle.results.model_loading import (
     run_model,
     task_of,
 )
+from fluffle.results.run_inputs import inputs_of
+from fluffle.results.side_files import encoding_file, names_file, with_side_files, write_beside
 from fluffle.results.torch_module import store_module
 from fluffle.schemas import Experiment, Plan, Tensors, UserError
 from fluffle.schemas.messages import VALIDATION
 from fluffle.schemas.metadata.provenance import ExampleFacts
-from fluffle.schemas.metadata.table_encoding import ENCODING_SUFFIX, Encoding
 from fluffle.schemas.tensors import FROZEN, model_groups
 from fluffle.schemas.weights.client_states import unpack_state
 from fluffle.tabular.csv import as_csv
@@ -85,6 +84,8 @@ _SUFFIX = {
     "peft": "-adapter",
     "npz": ".npz",
 }
+#: Each export that is a folder has this file.
+_SIGN = {"saved_model": "saved_model.pb", "peft": ADAPTER_CONFIG}
 
 
 @dataclass(frozen=True)
@@ -170,27 +171,21 @@ def export(
             name += _SUFFIX[kind]
             path = out or folder / (ADAPTER if name == "model-adapter" else name)
             if kind == "npz":
-                write = partial(_write_npz, weights=weights, state=state)
+                write = partial(_write_npz, weights=weights, state=state, places=places)
             else:
                 write = partial(
                     _write_model, kind=kind, weights=weights, state=state, places=places
                 )
-    if out is not None and kind == "peft":
-        _may_be_adapter(out)
-    elif out is not None:
-        check_output_file(out, [_SUFFIX.get(kind, f".{kind}")], "--out")
+    if out is not None:
+        inputs = inputs_of([folder], out, places.code, places.data)
+        check_output_file(
+            out, [_SUFFIX.get(kind, f".{kind}")], "--out", inputs, _SIGN.get(kind, "")
+        )
+    elif metrics:
+        check_own_file(path, lambda content: content.startswith((b"version,", b'{"version"')))
     with explain_os_errors(f"write {path}"):
         path.parent.mkdir(parents=True, exist_ok=True)
         write(path)
-        if kind == "npz":
-            facts = last_stage(folder).data.of_model
-            if facts is None and weights.experiment.task.columns:
-                from fluffle.worker.tasks.data_description import facts_without_sites
-
-                with suppress(UserError), plan_of_run(folder, places) as plan:
-                    facts = facts_without_sites(plan)
-            _write_names(path, weights, facts)
-            _write_encoding(path, facts.table_encoding if facts else None)
     return path
 
 
@@ -219,15 +214,6 @@ def _how_to_get_own_model(ledger: LedgerReader) -> str:
         f"Each client has its own model, so name a client: {command}. In Python, pass client=, as "
         "in run.model_of(client=NAME). run.clients has the names."
     )
-
-
-def _may_be_adapter(folder: Path) -> None:
-    is_free = folder.is_dir() and not any(folder.iterdir())
-    if folder.exists() and not is_free and not (folder / ADAPTER_CONFIG).exists():
-        raise UserError(
-            f"--out {folder} already exists and is not the folder of an adapter. Choose another "
-            "name. Nothing was changed."
-        )
 
 
 def _say_where_test_is_missing(rows: Sequence[dict[str, Any]]) -> None:
@@ -313,13 +299,13 @@ def write_models(folder: Path, code: Path | None) -> None:
             _write_trained(engine, plan, result, best, is_model=not no_model)
     if no_model:
         _replace_model_files(folder, replaced, no_model)
-    _write_names(file, result, last_stage(folder).data.of_model, task)
+    write_beside(file, names_file(result.experiment, last_stage(folder).data.of_model, task))
     encoding = encoding_of_run(folder, plan, task)
-    _write_encoding(file, encoding)
+    write_beside(file, encoding_file(encoding))
     if encoding is not None and is_whole and engine is TORCH:
         store_module(folder, engine.model(plan, result.tensors))
     if best is not None:
-        _write_encoding(best_file, encoding)
+        write_beside(best_file, encoding_file(encoding))
     if is_whole and best is not None and best.is_result:
         shutil.copyfile(file, best_file)
     elif is_whole and best is not None:
@@ -397,34 +383,20 @@ def state_of(ledger: LedgerReader, client: str) -> Tensors:
     return state
 
 
-def _write_npz(path: Path, weights: VersionWeights, state: Tensors | None) -> None:
-    write_npz(to_user_arrays({**weights.tensors, **(state or {})}), path)
-
-
-def _write_names(
-    model: Path, weights: VersionWeights, facts: ExampleFacts | None, task: Task | None = None
+def _write_npz(
+    path: Path, weights: VersionWeights, state: Tensors | None, places: SourcePaths
 ) -> None:
-    """Write the names of a model's columns and classes, and its threshold, if any are known.
+    facts = last_stage(weights.folder).data.of_model
+    if facts is None and weights.experiment.task.columns:
+        from fluffle.worker.tasks.data_description import facts_without_sites
 
-    task: its own names are used if there are no facts.
-    """
-    from fluffle.worker.data.declared_classes import names_of
-
-    if facts is not None:
-        names = facts.model_dump(include={"columns", "classes", "units"})
-    else:
-        names = {key: names_of(getattr(task, key, None)) or () for key in ("columns", "classes")}
-        names["units"] = ()
-    if threshold := weights.experiment.task.threshold:
-        names["threshold"] = threshold
-    if any(names.values()):
-        text = json.dumps(names, indent=1, ensure_ascii=False) + "\n"
-        model.with_suffix(".names.json").write_text(text, encoding="utf-8", errors="replace")
-
-
-def _write_encoding(model: Path, encoding: Encoding | None) -> None:
-    if encoding is not None:
-        model.with_suffix(ENCODING_SUFFIX).write_text(encoding.as_json(), encoding="utf-8")
+        with suppress(UserError), plan_of_run(weights.folder, places) as plan:
+            facts = facts_without_sites(plan)
+    files = names_file(weights.experiment, facts) | encoding_file(
+        facts.table_encoding if facts else None
+    )
+    with with_side_files(path, files, inputs_of([weights.folder], path)):
+        write_npz(to_user_arrays({**weights.tensors, **(state or {})}), path)
 
 
 def _write_version(
@@ -474,32 +446,35 @@ def _write_model(
             has = f"a PyTorch model. Use --format {usual}" if is_torch else "no TorchTask"
             raise UserError(f"--format {kind}: the run in {weights.folder} has {has}.")
         task = task_of(plan)
+        description = last_stage(weights.folder).data
+
+        def side_files() -> AbstractContextManager[None]:
+            files = names_file(weights.experiment, description.of_model, task)
+            files |= encoding_file(encoding_of_run(weights.folder, plan, task))
+            return with_side_files(path, files, inputs_of([weights.folder], path))
+
         if is_torch:
-            if kind == "peft":
-                engine.save_adapter(plan, weights.tensors, state, path)
-            else:
-                model = run_model(weights.folder, plan, places, weights.tensors, state)
-                engine.save(model, plan, path)
-            _write_names(path, weights, last_stage(weights.folder).data.of_model, task)
-            _write_encoding(path, encoding_of_run(weights.folder, plan, task))
+            with side_files():
+                if kind == "peft":
+                    engine.save_adapter(plan, weights.tensors, state, path)
+                else:
+                    model = run_model(weights.folder, plan, places, weights.tensors, state)
+                    engine.save(model, plan, path)
             return
         if task is not None and not engine.uses_keras:
             task.model()  # without a Keras model, this raises before Keras is imported
         from fluffle.worker.training.keras.saving import save
 
         model = keras_model(weights.folder, plan, places, weights.tensors, state)
-        description = last_stage(weights.folder).data
         facts = description.parts.get("test()")
-        with nullcontext() if task is None else users_code(task):
-            save(model, plan, path, facts and facts.inputs)
         if task is not None and state is None and has_test_examples(task, facts):
             with users_code(task):
                 _write_confusion(model, plan, weights)
             if not description.parts:  # an earlier release, or an aggregator without data
                 with users_code(task):
                     description = describe(task, description)
-        _write_names(path, weights, description.of_model, task)
-        _write_encoding(path, encoding_of_run(weights.folder, plan, task))
+        with side_files(), nullcontext() if task is None else users_code(task):
+            save(model, plan, path, facts and facts.inputs)
 
 
 def has_test_examples(task: Task, facts: ExampleFacts | None) -> bool:

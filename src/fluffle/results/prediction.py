@@ -12,6 +12,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fluffle.base.errors import requires_extra
+from fluffle.base.input_files import note_input
 from fluffle.plugins.user_code import HERE
 from fluffle.results.model_loading import (
     SourcePaths,
@@ -36,6 +37,8 @@ def predictions(
     state: Tensors | None = None, **form: Any,
 ) -> Any:  # fmt: skip
     """Returns the outputs for a table. Call it inside ``plan_of_run``."""
+    if isinstance(table, str | Path):
+        note_input(Path(table))
     facts = last_stage(folder).data.of_model
     is_of_script = plan.task.name.startswith(f"{HERE}:")
     task = task_of(plan) if is_of_script or (facts and facts.columns) else load_task(plan)

@@ -23,6 +23,7 @@ from fluffle.aggregator.run_context import RunContext
 from fluffle.aggregator.strategies.base import model_of
 from fluffle.aggregator.strategies.registry import make_strategy
 from fluffle.base.command_lines import install_command, option
+from fluffle.base.input_files import note_input
 from fluffle.base.logs import as_python_warnings
 from fluffle.plugins import user_code
 from fluffle.plugins.keras_2 import KERAS_FILES, SAVE_ARRAYS
@@ -71,6 +72,7 @@ def initial_weights(path: Path, experiment: Experiment, code: Path | None = None
         )
     if not path.exists():
         raise UserError(f"{option('initial')}: there is no file {path}")
+    note_input(path)
     if names_adapter(path) or path.suffix in (*KERAS_FILES, *STATE_DICT_FILES):
         return _from_framework(path, experiment, code or default_code_folder())
     try:

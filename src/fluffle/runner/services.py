@@ -12,7 +12,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from fluffle.aggregator.ledger.disk import is_disk_error, write_error
-from fluffle.aggregator.ledger.experiment_and_environment import record_device
+from fluffle.aggregator.ledger.experiment_and_environment import record_device, record_inputs
 from fluffle.aggregator.ledger.summary import stored_summary, with_result
 from fluffle.aggregator.run_context import RunContext
 from fluffle.aggregator.service import AggregatorService
@@ -86,6 +86,8 @@ def run_here(
         wall_s = time.perf_counter() - started
         for device in virtual.devices if virtual else ():
             record_device(folder, device)
+        with suppress(OSError):  # a client's file may be opened only when it trains
+            record_inputs(folder)
         summary = read_summary(folder, memory.peak_mb)
     del group  # its trainers would keep their models while the files are saved
     if summary["status"] != "finished":

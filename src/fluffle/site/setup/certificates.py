@@ -122,6 +122,13 @@ def sign(name: str, request: Path, authority: Path, authority_key: Path, days: i
     return made.public_bytes(Encoding.PEM).decode()
 
 
+def is_of_site(name: str, content: bytes) -> bool:
+    """Returns whether ``sign`` makes such a certificate for this site. Raises: ValueError."""
+    made = x509.load_pem_x509_certificate(content)
+    of_clients = x509.ExtendedKeyUsage([ExtendedKeyUsageOID.CLIENT_AUTH])
+    return made.subject == _name(name) and any(one.value == of_clients for one in made.extensions)
+
+
 def accept(folder: Path, name: str, certificate: Path) -> datetime.datetime:
     """Install a site's certificate and key; returns the time of expiry."""
     made = _load(x509.load_pem_x509_certificate, certificate, "a certificate")

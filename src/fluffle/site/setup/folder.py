@@ -29,6 +29,7 @@ from pathlib import Path
 
 from fluffle.base.key_file import private_key
 from fluffle.base.output_files import explain_os_errors
+from fluffle.base.private_folders import keep_private
 from fluffle.base.toml_file import SLASHES, read_toml
 from fluffle.broker.topology import MAX_FEDERATIONS, Topology
 from fluffle.schemas import UserError
@@ -82,7 +83,8 @@ class SiteFolder:
         policy = invitation.first_policy() or render_template(POLICY)
         site = cls(folder, invitation.name, invitation.broker, invitation.federation)
         with explain_os_errors(f"create {folder}"):
-            folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+            folder.mkdir(parents=True, exist_ok=True)
+            keep_private(folder, lambda _: True)
         site.shut_out_others()
         settings = {"name": site.name, "broker": site.broker, "federation": site.federation}
         quoted = {key: json.dumps(text) for key, text in {**settings, "data": data}.items()}
