@@ -166,7 +166,7 @@ def test_a_setting_that_is_too_slow_for_the_first_rung_has_not_failed(toy: Path)
     assert done.failed == {}
     quick, slow = done.rows()
     assert (quick["status"], quick["stopped_at"]) == ("finished", None)
-    assert (slow["status"], slow["stopped_at"], slow["versions"]) == ("aborted", "15 s", 0)
+    assert (slow["status"], slow["stopped_at"], slow["versions"]) == ("finished", "15 s", 0)
     assert all(run.verify() for run in done)
 
 

@@ -36,11 +36,11 @@ def report(
         raise UserError(f"--price {price}: the price must be a finite number")
     from fluffle.base.logs import redirect_logs, to_stderr
     from fluffle.report import entry_points
-    from fluffle.sweeps.results import run_folders
+    from fluffle.sweeps.results import planned_folders, run_folders
 
     context.with_resource(redirect_logs(to_stderr))
     folder = folders[0] if len(folders) == 1 else folders[0].resolve().parent
-    folders = run_folders(folders)  # a sweep's folder stands for its runs
-    if not folders:
+    if not run_folders(folders):
         raise UserError("There is nothing to report yet: no run in these folders has a version.")
-    typer.echo(entry_points.report(folders, out or folder / "report", target, price, names or ()))
+    runs = planned_folders(folders)  # a sweep's folder stands for its runs
+    typer.echo(entry_points.report(runs, out or folder / "report", target, price, names or ()))

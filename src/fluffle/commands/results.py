@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from pathlib import Path
 from typing import Annotated
 
@@ -11,6 +12,8 @@ from fluffle.base.errors import UserError
 from fluffle.base.output_files import check_output_file
 from fluffle.commands import options
 from fluffle.commands.sweep import Target
+
+_log = logging.getLogger(__name__)
 
 
 def results(
@@ -32,7 +35,7 @@ def results(
     kind: csv, parquet, json, latex (booktabs) or markdown.
     out: Output file. Default: stdout.
     over_seeds: Write one row for each setting, with mean and standard deviation over its seeds
-        and folds.
+        and folds. Unfinished runs are named and left out.
     columns: The results to show beside the settings, such as accuracy,time_s. Default: all results;
     with latex or markdown, only the metric of best_by, the accuracy and the time.
     caption: With latex or markdown: add a caption that names the seeds and settings. LaTeX then
@@ -40,6 +43,7 @@ def results(
     json: The same as --format json.
     """
     from fluffle.base.logs import redirect_logs, to_stderr
+    from fluffle.results.completion import only_finished
     from fluffle.run_object import Run
     from fluffle.sweeps import results as made
     from fluffle.tabular.formats import (
@@ -54,14 +58,23 @@ def results(
     is_printed = kind in PAPER_FORMATS
     if caption and not is_printed:
         raise UserError(f"--format {kind} has no caption. Remove --caption, or choose latex.")
+    note = ""
+    if over_seeds:
+        folders, note = only_finished(made.planned_folders(folders))
     rows = made.rows_of(folders, target)
+    if not rows and note:
+        raise UserError(f"{note} Let them finish, or remove --over-seeds to see each run.")
     if not rows:
         raise UserError("There are no results yet: no run in these folders has a version.")
+    if note:
+        _log.warning("%s", note)
     if names:
         rows = made.with_names(rows, names)
     if over_seeds or is_printed:
         made.warn_of_unlike(rows)
-    text_of = made.caption_of(rows, Run(rows[0]["run"]), over_seeds) if caption else ""
+    text_of = ""
+    if caption:
+        text_of = f"{made.caption_of(rows, Run(rows[0]['run']), over_seeds)} {note}".rstrip()
     experiments = [Run(row["run"]).experiment for row in rows if is_printed]
     deciding = made.deciding_columns(rows, experiments)
     if any(one.residents for one in experiments):

@@ -58,9 +58,10 @@ def table(
     from fluffle.organiser.study_table.assessment import SiteAssessor
     from fluffle.organiser.study_table.model_selection import choices_among
     from fluffle.organiser.study_table.rows import StudyResult
+    from fluffle.results.completion import only_finished
     from fluffle.schemas.tables.participation import SITE_NAME
     from fluffle.sweeps.plan import is_sweep
-    from fluffle.sweeps.results import run_folders
+    from fluffle.sweeps.results import planned_folders, run_folders
     from fluffle.sweeps.sweep import Sweep
     from fluffle.tabular.formats import (
         FORMAT_BY_SUFFIX,
@@ -79,8 +80,8 @@ def table(
     for sweep in map(Sweep, filter(is_sweep, folders)):
         if len(folders) > 1:
             raise UserError(f"{sweep.folder} is a sweep, which gets its own table. Name only it.")
-        if lacking := len(sweep) - len(sweep.runs):
-            _log.warning(f"{lacking} of the {len(sweep)} runs in {sweep.folder} have not finished")
+    if note := only_finished(planned_folders(folders))[1]:
+        _log.warning("%s", note)
     choices = choices_among(run_folders(folders))
     inquiry = SiteAssessor(Requester(url, federation, wait), validator or (), again)
     versions = [one for choice in choices for one in choice.to_measure(inquiry.further)]

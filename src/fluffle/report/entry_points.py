@@ -27,9 +27,11 @@ def plot(folders: Sequence[Path], metric: str | None, by: str) -> Figure:
         raise UserError(f"by={by!r}: choose {', '.join(BY)}")
     with requires_extra("report", "Figures need {}"):
         from fluffle.report.curves import one_metric
-        from fluffle.report.run_data import read_runs
+        from fluffle.report.run_data import read_compared
         from fluffle.report.significance_tests import curve_of, main_curve
-    runs = read_runs(folders)
+    runs, note = read_compared(folders)
+    if note:
+        warn(_log, "%s", note)
     for doubt in comparison_caveats({run.folder: run.result for run in runs}, needs_curves=True):
         warn(_log, "%s", doubt)
     return one_metric(runs, curve_of(runs, metric) if metric else main_curve(runs), by)

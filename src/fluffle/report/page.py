@@ -12,6 +12,7 @@ import matplotlib as mpl
 from jinja2 import Environment, PackageLoader, StrictUndefined
 from markupsafe import Markup
 
+from fluffle.base.logs import warn
 from fluffle.base.output_files import check_output_folder, explain_os_errors
 from fluffle.monitor.machine_table import machine_table, machine_warnings
 from fluffle.monitor.site_table import site_table
@@ -23,10 +24,11 @@ from fluffle.report import tables
 from fluffle.report.costs import target_of
 from fluffle.report.figures import PICTURES, Picture
 from fluffle.report.interactive import INTERACTIVE, write_interactive
-from fluffle.report.run_data import RunData, read_runs
+from fluffle.report.run_data import RunData, read_compared
 from fluffle.report.series import (
     Series,
     are_groups,
+    finished_series,
     merge_seeds,
     rename_runs,
     repeats_of,
@@ -70,10 +72,13 @@ def write_report(
     target: an accuracy in (0, 1]. price: the price of a worker-hour. Default: the experiments'
     values. names: a name for each series. Default: the sweep's names, or the settings that differ.
     """
-    runs = [_with_target_and_price(run, target, price) for run in read_runs(folders)]
+    runs, note = read_compared(folders)
+    if note:
+        warn(_log, "%s", note)
+    runs = [_with_target_and_price(run, target, price) for run in runs]
     if names:
         runs = rename_runs(runs, names)
-    studies = _studies(runs)
+    studies = _studies(folders)
     drawn = [one.name for one in PICTURES] + [n for one in studies for n in figures_of(one)]
     figures = [f"{name}.{kind}" for name in drawn for kind in ("svg", "pdf")]
     check_output_folder(out, [*figures, INTERACTIVE], PAGE, _OURS)
@@ -85,14 +90,13 @@ def write_report(
         sections, left_out = _draw(runs, out)
         moving = write_interactive(runs, _title(runs), out)
         parts = [_study_part(one, out) for one in studies]
-        text = _render(runs, sections, left_out, parts, interactive=moving is not None)
+        text = _render(runs, sections, left_out, parts, note, interactive=moving is not None)
         page.write_text(text, encoding="utf-8")
     return page
 
 
-def _studies(runs: list[RunData]) -> list[StudyResult]:
+def _studies(folders: Sequence[Path]) -> list[StudyResult]:
     """Returns the tables that ``fluffle study table`` has made of these runs."""
-    folders = [run.folder for run in runs]
     if not any((folder / FINDINGS).exists() for folder in folders):
         return []
     try:
@@ -194,6 +198,7 @@ def _render(
     sections: list[Section],
     left_out: list[str],
     studies: list[dict[str, object]],
+    unfinished: str,
     *,
     interactive: bool,
 ) -> str:
@@ -221,6 +226,7 @@ def _render(
         as_html=as_html,
         title=_title(runs),
         interactive=INTERACTIVE if interactive else "",
+        unfinished=unfinished,
         warnings=warnings,
         studies=studies,
         sites=[(run, table) for run in by_site if (table := site_table(run.sites))],
@@ -228,6 +234,7 @@ def _render(
         labels=labels,
         settings=tables.series_table(labels, tables.settings(runs)),
         compared=tables.comparison(runs),
+        compared_with=next((one.label for one in finished_series(runs)), ""),
         facts=tables.series_table(labels, tables.facts(runs)),
         tuning=tuning_caption(run.folder for run in runs),
         target_text=None if target is None else f"{target * 100:.4g} %",

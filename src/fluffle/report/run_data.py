@@ -33,6 +33,7 @@ from fluffle.report.setting_names import names_of
 from fluffle.results.baselines import Baselines, baselines_of
 from fluffle.results.clients_file import stored_names
 from fluffle.results.code_variants import variants_of
+from fluffle.results.completion import Completion, completions, unfinished_note
 from fluffle.results.export import CONFUSION
 from fluffle.results.result_scope import BY_CLIENT, ScopedResult, are_compared_by_client, result_of
 from fluffle.schemas import Experiment, UserError
@@ -200,6 +201,7 @@ class RunData:
     variant: str = ""
     #: The metrics of each kind of baseline; empty if the run has none.
     baselines: Mapping[str, Mapping[str, float]] = field(default_factory=dict)
+    completion: Completion = field(default_factory=Completion)
 
     @property
     def measured_on(self) -> str:
@@ -212,10 +214,25 @@ class RunData:
         return "virtual time" if self.virtual else "time"
 
 
+def read_compared(folders: Sequence[Path]) -> tuple[list[RunData], str]:
+    """Returns the runs that a report shows, and a sentence that names the others.
+
+    A sweep's unfinished runs are shown only if no run has finished.
+    """
+    found = completions(folders)
+    shown = [folder for folder, one in found.items() if one.has_version] or [*folders]
+    if any(one.is_finished for one in found.values()):
+        shown = [one for one in shown if found[one].is_finished or not found[one].is_planned]
+    kept = {*shown}
+    runs = read_runs([folder for folder in folders if folder in kept])
+    return runs, unfinished_note(found, (folder for folder in found if folder not in kept))
+
+
 def read_runs(folders: Sequence[Path]) -> list[RunData]:
     """Read the runs in these folders, except for damaged ones (``read_each_run``)."""
     labels = dict(zip(folders, _labels(folders), strict=True))
     names = names_of(folders)
+    found = completions(folders)  # first, because a run may finish while it is read
     by_client = are_compared_by_client(folders)
     runs = read_each_run(
         folders,
@@ -224,7 +241,10 @@ def read_runs(folders: Sequence[Path]) -> list[RunData]:
         ),
     )
     variants = variants_of({run.folder: run.experiment for run in runs})
-    return [replace(run, variant=_described(variants[run.folder])) for run in runs]
+    return [
+        replace(run, variant=_described(variants[run.folder]), completion=found[run.folder])
+        for run in runs
+    ]
 
 
 def _described(variant: Mapping[str, str]) -> str:

@@ -1,7 +1,7 @@
 """A series is a group of runs that differ only in their seed and fold. In a figure, a series is
 one line with a band. In a table, it is one column.
 
-If no experiment has two or more seeds, each run is a series of its own.
+If no experiment has two or more seeds, each run is a series of its own. So is an unfinished run.
 """
 
 from __future__ import annotations
@@ -52,14 +52,39 @@ class Series:
 
 
 def series_of(runs: Sequence[RunData]) -> list[Series]:
-    """Divides these runs into series. Runs that differ only in their seed are one series."""
+    """Divides these runs into series, in the order of their first runs."""
+    finished = [run for run in runs if run.completion.is_finished]
+    others = [run for run in runs if not run.completion.is_finished]
+    series = [*_over_seeds(finished), *_each_alone(others)]
+    if len(runs) == 1:
+        return series
+    places = {id(run): place for place, run in enumerate(runs)}
+    return [
+        replace(one, label=f"{one.label} ({remark})")
+        if (remark := one.first.completion.remark)
+        else one
+        for one in sorted(series, key=lambda one: places[id(one.first)])
+    ]
+
+
+def finished_series(runs: Sequence[RunData]) -> list[Series]:
+    """Returns the series that may be tested against each other."""
+    return [one for one in series_of(runs) if one.first.completion.is_finished]
+
+
+def _each_alone(runs: Sequence[RunData]) -> list[Series]:
+    return _with_labels([[run] for run in runs], [run.label for run in runs])
+
+
+def _over_seeds(runs: Sequence[RunData]) -> list[Series]:
+    """Runs that differ only in their seed are one series."""
     groups: dict[str, list[RunData]] = {}
     for run in runs:
         groups.setdefault(_series_key(run), []).append(run)
     seeds = [{*map(_repeat, group)} for group in groups.values()]
     alike = all(len(s) == len(group) for s, group in zip(seeds, groups.values(), strict=True))
     if len(groups) == len(runs) or not alike:  # the same run twice does not count as two seeds
-        return _with_labels([[run] for run in runs], [run.label for run in runs])
+        return _each_alone(runs)
     return _with_labels([*groups.values()], _labels([group[0] for group in groups.values()]))
 
 

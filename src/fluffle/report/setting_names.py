@@ -8,10 +8,8 @@ from contextlib import suppress
 from functools import cache
 from pathlib import Path
 
+from fluffle.results.completion import PLAN as PLAN
 from fluffle.schemas import UserError
-
-#: The plan in a sweep's folder.
-PLAN = "sweep.json"
 
 
 def names_of(folders: Iterable[Path]) -> dict[Path, str]:

@@ -25,7 +25,14 @@ from fluffle.report.costs import (
 )
 from fluffle.report.curves import ACCURACIES, label_among, marked_labels, metric_label
 from fluffle.report.run_data import RunData
-from fluffle.report.series import Series, are_groups, differing_settings, repeats_of, series_of
+from fluffle.report.series import (
+    Series,
+    are_groups,
+    differing_settings,
+    finished_series,
+    repeats_of,
+    series_of,
+)
 from fluffle.report.significance_tests import last_measured, main_metric, paired_difference
 from fluffle.report.style import digits
 from fluffle.results.baselines import ALONE, POOLED
@@ -160,14 +167,14 @@ def to_target(runs: list[RunData]) -> dict[str, list[PrintedCell]]:
 
 
 def comparison(runs: list[RunData]) -> PrintedTable | None:
-    """Compare each series with the first one, over the seeds that both have.
+    """Compare each finished series with the first one, over the seeds that both have.
 
     Returns one row for each later series: its label, its difference from the first series with a
     95 % confidence interval, p, and the number of common seeds. Returns None if no series has two
     seeds, or if SciPy is not installed.
     """
-    series = series_of(runs)
-    metric = main_metric(runs)
+    series = finished_series(runs)
+    metric = main_metric([run for one in series for run in one.runs])
     # Folds share most of their training examples, so a t-test over them would claim too much.
     if not are_groups(series) or len(series) < 2 or repeats_of(series) != "seeds":
         return None
@@ -194,6 +201,9 @@ def comparison(runs: list[RunData]) -> PrintedTable | None:
 
 
 def _are_alike(first: Series, other: Series) -> bool:
+    ends = first.first.completion, other.first.completion
+    if not all(one.is_finished for one in ends) or ends[0].stopped_at != ends[1].stopped_at:
+        return False
     are_complete = all(run.result.complete_from is not None for run in first.runs + other.runs)
     return are_complete and are_comparable((first.first.measured_on, other.first.measured_on))
 

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from fluffle.config.differences import format_value
-from fluffle.report.setting_names import PLAN
+from fluffle.results.completion import PLAN
 
 
 @dataclass(frozen=True)

@@ -29,6 +29,8 @@ NAME = "case"
 MEASURED_ON = "measured_on"
 #: The column that a table has if too many clients of a run have no model for a fair comparison.
 LEFT_OUT = "clients_left_out"
+#: The column with the limit of runs that have another length than their sweep plans.
+STOPPED_AT = "stopped_at"
 #: The column that tells a run's row from those of its baselines, if any run has baselines.
 TRAINED_AS = "trained_as"
 #: In a table of means: the number of folds. ``folds`` may be the name of a setting.
@@ -52,7 +54,7 @@ _HEADS = {
     "target_bytes": "sent",
 }
 #: Results that are no metrics of a model, besides those in ``_HEADS``.
-_OF_RUN = ("versions", "dropouts", "failures", "rejected", "stopped_at", LEFT_OUT)
+_OF_RUN = ("versions", "dropouts", "failures", "rejected", STOPPED_AT, LEFT_OUT)
 #: The results that a table shows if the user chooses no columns. With a target accuracy, the costs
 #: of reaching this accuracy replace the time.
 _RESULTS = ("accuracy", "time_s")
@@ -94,8 +96,10 @@ def choose_columns(
     ]
     if any(name in (*settings, "run", "seed") for name in wanted):
         first = []
-    marks = [name for name in (LEFT_OUT, MEASURED_ON) if name in available and name not in wanted]
-    return [*first, *wanted, *marks]
+    marks = [name for name in (STOPPED_AT, LEFT_OUT, MEASURED_ON) if name in available]
+    if any(row.get("status", "finished") != "finished" for row in rows):
+        marks.append("status")
+    return [*first, *wanted, *(name for name in marks if name not in wanted)]
 
 
 def is_spread(name: str, rows: Sequence[Row]) -> bool:
@@ -206,7 +210,8 @@ def _number(value: float, places: int) -> str:
 
 def _best(rows: Sequence[Row], name: str, cells: Sequence[PrintedCell]) -> frozenset[int]:
     """Returns the rows that show the best value. Equal texts are equally good. For the costs of a
-    target accuracy, only settings that reached the target with every seed are compared.
+    target accuracy, only settings that reached the target with every seed are compared. Settings
+    that a halving has stopped do not compete.
     """
     is_deviation = name.endswith(("_std", "_spread"))
     metric = name.removeprefix(VALIDATION).removeprefix(SITE_MEAN)
@@ -223,6 +228,7 @@ def _best(rows: Sequence[Row], name: str, cells: Sequence[PrintedCell]) -> froze
         index: row[name]
         for index, row in enumerate(rows)
         if row.get(name) is not None and not (is_cost and not _all_reached([row]))
+        if not row.get(STOPPED_AT)
     }
     if not known:
         return frozenset()

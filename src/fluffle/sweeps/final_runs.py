@@ -11,13 +11,14 @@ from dataclasses import replace
 from pathlib import Path
 
 from fluffle.organiser.study_table.model_selection import choices_among
+from fluffle.results.completion import completions
 from fluffle.schemas import Experiment
 from fluffle.schemas.settings import BY_RESULTS
 from fluffle.schemas.tables.task_and_partition import NO_FOLD
 from fluffle.sweeps.plan import SweepPlan
 from fluffle.sweeps.planned_run import PlannedRun
 from fluffle.sweeps.results import run_folders
-from fluffle.sweeps.run_statuses import has_ended, status_of
+from fluffle.sweeps.run_statuses import has_ended
 
 
 def final_experiment(of_fold: Experiment, versions: int) -> Experiment:
@@ -43,7 +44,8 @@ def final_runs(folder: Path, plan: SweepPlan) -> tuple[PlannedRun, ...]:
     if ahead or not all(has_ended(folder, cell) for cell in here):
         return ()
     cells = {folder / cell.folder: cell for cell in plan.cells}
-    incomplete = [cell.compared for place, cell in cells.items() if status_of(place) != "finished"]
+    found = completions(cells)
+    incomplete = [cell.compared for place, cell in cells.items() if not found[place].is_finished]
     if len(incomplete) == len(cells):
         return ()
     runs = []

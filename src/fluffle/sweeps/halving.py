@@ -210,17 +210,6 @@ class HalvingProgress:
         here = [self._limited(cell, limit) for cells in alive for cell in cells]
         return HalvingStage(behind, here, ahead)
 
-    def stopped_at(self) -> dict[str, str]:
-        """Returns the last rung of each run that the halving stopped, by the run's folder."""
-        walked = list(self._walk())
-        return {
-            cell.folder: self._halving.said(limit)
-            for (limit, before), (_, after) in pairwise(walked)
-            for cells in before
-            if cells not in after
-            for cell in cells
-        }
-
     def news(self) -> list[str]:
         """Returns a line for each completed rung: which settings continue, and which stopped."""
         found = []

@@ -32,8 +32,17 @@ from fluffle.report.tuned_values import seeds_text, tuning_caption
 from fluffle.results import paper_tables
 from fluffle.results.baselines import ALONE, BASELINES, FEDERATED, Baselines, baselines_of
 from fluffle.results.code_variants import CODE_HASH, DATA_HASH, variants_of
+from fluffle.results.completion import completions
 from fluffle.results.label_heatmap import describe
-from fluffle.results.paper_tables import EPSILON, FOLDS, LEFT_OUT, MEASURED_ON, NAME, TRAINED_AS
+from fluffle.results.paper_tables import (
+    EPSILON,
+    FOLDS,
+    LEFT_OUT,
+    MEASURED_ON,
+    NAME,
+    STOPPED_AT,
+    TRAINED_AS,
+)
 from fluffle.results.result_scope import (
     BY_CLIENT,
     ScopedResult,
@@ -49,7 +58,6 @@ from fluffle.schemas.tables.devices import DevicesTable
 from fluffle.schemas.tables.task_and_partition import FOLD
 from fluffle.sweeps.plan import is_sweep, load_plan
 from fluffle.sweeps.planned_run import label_of
-from fluffle.sweeps.run_statuses import DONE
 from fluffle.tabular.formats import (
     PAPER_FORMATS,
     export_rows,
@@ -75,7 +83,7 @@ _OTHERS = (
     "seeds",
     "rejected",
     "time_s",
-    "stopped_at",
+    STOPPED_AT,
     "reached",
     "target_updates",
     "target_time_s",
@@ -95,22 +103,27 @@ class RunResults:
     small_versions: SmallVersions | None = None
 
 
-def run_folders(folders: Sequence[Path]) -> list[Path]:
-    """Returns the folders of all runs in these folders.
+def planned_folders(folders: Sequence[Path]) -> list[Path]:
+    """Returns the folders of all runs in these folders, also of those that have not begun.
 
-    Each folder can be a run, a sweep, or a folder that contains runs. Runs without any version are
-    left out. The runs of a sweep are in the order of its plan, and other runs are sorted by name.
+    Each folder can be a run, a sweep, or a folder that contains runs. The runs of a sweep are in
+    the order of its plan, and other runs are sorted by name.
     """
-    places_of_runs: list[Path] = []
+    places: list[Path] = []
     for folder in folders:
         if is_sweep(folder):
-            places = [folder / cell.folder for cell in load_plan(folder).cells]
-            places_of_runs += [place for place in places if _has_version(place)]
+            places += [folder / cell.folder for cell in load_plan(folder).cells]
         elif runs := [] if (folder / LEDGER).is_file() else sorted(folder.glob(f"*/{LEDGER}")):
-            places_of_runs += [run.parent for run in runs if _has_version(run.parent)]
+            places += [run.parent for run in runs]
         else:
-            places_of_runs.append(folder)
-    return places_of_runs
+            places.append(folder)
+    return places
+
+
+def run_folders(folders: Sequence[Path]) -> list[Path]:
+    """Returns those ``planned_folders`` that have a version, or that the caller has named."""
+    named = {*folders}
+    return [place for place in planned_folders(folders) if place in named or _has_version(place)]
 
 
 def rows_of(folders: Sequence[Path], target: float | None = None) -> list[Row]:
@@ -155,7 +168,7 @@ def with_baselines(rows: Sequence[Row], parent: Path = Path()) -> list[Row]:
     table = []
     for row, of_run in zip(rows, of_runs, strict=True):
         settings = {name: row[name] for name in takewhile("seed".__ne__, row)}
-        shared = {name: row[name] for name in (*_NAMES, "stopped_at", MEASURED_ON) if name in row}
+        shared = {name: row[name] for name in (*_NAMES, STOPPED_AT, MEASURED_ON) if name in row}
         table.append(settings | {TRAINED_AS: FEDERATED} | row)
         is_by_client = row.get(MEASURED_ON) in BY_CLIENT
         for kind, results in _baseline_rows(of_run, is_by_client).items() if of_run else ():
@@ -168,7 +181,13 @@ def results_of(places: Sequence[Path], target: float | None) -> list[RunResults]
     """Returns the results of each run, as for ``rows_of``."""
     check_target(target)
     by_client = are_compared_by_client(places)
+    found = completions(places)  # first, because a run may finish while it is read
     runs = read_each_run(places, lambda folder: _read(folder, target, by_client))
+    has_stopped = any(one.stopped_at for one in found.values())
+    for run in runs:
+        run.results["status"] = found[run.folder].status
+        if has_stopped:
+            run.results[STOPPED_AT] = found[run.folder].stopped_at
     if len(runs) > 1 and any(run.result.complete_from is None for run in runs):
         for run in runs:
             run.results[LEFT_OUT] = run.result.missing_clients
@@ -188,12 +207,15 @@ def over_seeds(rows: Sequence[Row], settings: Sequence[str]) -> list[Row]:
     """Returns a row for each setting. The row has the number of seeds, then two columns for each
     result, such as ``accuracy`` and ``accuracy_std``: the mean and the sample standard deviation.
     Runs without this result are left out.
+
+    rows: those of finished runs (``completion.only_finished``).
     """
     groups: dict[str, list[Row]] = {}
+    alike = (*settings, STOPPED_AT, MEASURED_ON)
     for row in rows:
-        key = json.dumps([row.get(name) for name in (*settings, MEASURED_ON)], sort_keys=True)
+        key = json.dumps([row.get(name) for name in alike], sort_keys=True)
         groups.setdefault(key, []).append(row)
-    others = (*_NAMES, *settings, "reached", "stopped_at", MEASURED_ON)
+    others = (*_NAMES, *alike, "reached")
     numbers = [name for name in columns(rows) if name not in others]
     table = []
     for group in groups.values():
@@ -209,25 +231,13 @@ def over_seeds(rows: Sequence[Row], settings: Sequence[str]) -> list[Row]:
         if "reached" in group[0]:
             reached = [row["reached"] for row in group]
             means["reached"] = None if None in reached else sum(reached)
-        if "stopped_at" in group[0]:  # a halving treats all seeds of a setting alike
-            means["stopped_at"] = group[0]["stopped_at"]
-        if MEASURED_ON in group[0]:
-            means[MEASURED_ON] = group[0][MEASURED_ON]
+        means |= {name: group[0][name] for name in (STOPPED_AT, MEASURED_ON) if name in group[0]}
         table.append(means)
     return table
 
 
 def warn_of_unlike(rows: Sequence[Row]) -> None:
-    """Warn if some runs have not finished, or if some settings lack seeds."""
-    if going := [Path(row["run"]).name for row in rows if row["status"] not in DONE]:
-        warn(
-            _log,
-            "%d of %d runs have not finished, so the table shows the results of their newest "
-            "version: %s",
-            len(going),
-            len(rows),
-            ", ".join(going),
-        )
+    """Warn if some settings lack seeds or folds."""
     names = settings_in(rows)
     means = over_seeds(rows, names)
     if len({row.get(FOLDS) for row in means}) > 1:

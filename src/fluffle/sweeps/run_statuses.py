@@ -7,13 +7,12 @@ from math import inf
 from pathlib import Path
 
 from fluffle.aggregator.ledger.view import open_ledger, read_run_meta
+from fluffle.results.completion import FAILED as FAILED
 from fluffle.schemas import UserError
 from fluffle.sweeps.planned_run import PlannedRun
 
 #: Statuses of a run that has ended and is not repeated.
 DONE = ("finished", "aborted")
-#: The file in a run's folder that contains the reason for a failure.
-FAILED = "failed.txt"
 
 
 def status_of(folder: Path) -> str:

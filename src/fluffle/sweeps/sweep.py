@@ -21,8 +21,9 @@ from fluffle.config.task_defaults import Folders
 from fluffle.plugins.user_code import forget_changed
 from fluffle.report.tuned_values import Choice
 from fluffle.results.code_variants import variants_of
+from fluffle.results.completion import completions, only_finished
 from fluffle.results.missing_libraries import warn_of_missing
-from fluffle.results.paper_tables import MEASURED_ON, NAME, TRAINED_AS
+from fluffle.results.paper_tables import MEASURED_ON, NAME, STOPPED_AT, TRAINED_AS
 from fluffle.results.run_folders import new_folder
 from fluffle.run_object import Run
 from fluffle.runner.placement import CLOCKS
@@ -107,6 +108,7 @@ class Sweep:
         self.plan: SweepPlan = load_plan(self.folder)
         #: The targets of the tables whose warnings the user has seen.
         self._warned_at: set[float | None] = set()
+        self._last_note = ""
 
     @property
     def runs(self) -> list[Run]:
@@ -138,6 +140,16 @@ class Sweep:
         runs = {place.name: reason_of(place) for place in places if status_of(place) == "failed"}
         why = f"No tuned values gave a result. See the runs in {self.folder / TUNING}."
         return runs | {one.label or TUNING: why for one in self._choices if one.values is None}
+
+    @property
+    def unfinished(self) -> dict[str, str]:
+        """The runs that count in no mean: the name of each run's folder, with its status."""
+        found = completions(self._folders)
+        return {folder.name: one.status for folder, one in found.items() if not one.is_finished}
+
+    @property
+    def _folders(self) -> list[Path]:
+        return [self.folder / cell.folder for cell in self.plan.cells]
 
     @property
     def tuning(self) -> Sweep | None:
@@ -186,12 +198,25 @@ class Sweep:
 
         Returns:
             A dict for each run, with its settings, seed, metrics and costs. With halving, the entry
-            ``stopped_at`` is the limit at which the run's setting was stopped, or None.
+            ``stopped_at`` is the limit at which the run was stopped, or None.
         """
-        runs = results.results_of([run.folder for run in self], target)
+        return self._rows([run.folder for run in self], target)
+
+    def _finished_rows(self, target: float | None) -> tuple[list[dict[str, Any]], str]:
+        """Returns the rows of the finished runs, and a sentence about the others. It is logged."""
+        finished, note = only_finished(self._folders)
+        if note and note != self._last_note:
+            logs.warn(_log, "%s", note)
+        self._last_note = note
+        return self._rows(finished, target), note
+
+    def _means(self, rows: Sequence[dict[str, Any]]) -> list[dict[str, Any]]:
+        rows = results.with_baselines(rows, self.folder)
+        return results.over_seeds(rows, results.settings_in(rows))
+
+    def _rows(self, folders: Sequence[Path], target: float | None) -> list[dict[str, Any]]:
+        runs = results.results_of(folders, target)
         settings = self._settings({"seed", *(name for run in runs for name in run.results)})
-        ladder = self.plan.ladder(self.folder)
-        stopped = ladder.stopped_at() if ladder else {}
         experiments = {run.folder: run.experiment for run in runs}
         variants = variants_of(experiments, warn=not self._warned_at)
         if not self._warned_at:
@@ -203,13 +228,13 @@ class Sweep:
         for run in runs:
             name = run.folder.name
             row = {"run": name, **settings[name], **variants[run.folder], **run.results}
-            if ladder:
-                row["stopped_at"] = stopped.get(name)
+            if self.plan.halving:
+                row.setdefault(STOPPED_AT, None)
             rows.append(row)
         return rows
 
     def table_rows(self, target: float | None = None) -> list[dict[str, Any]]:
-        """Summarise the runs of each setting over their seeds.
+        """Summarise the finished runs of each setting over their seeds.
 
         Args:
             target: An accuracy such as 0.9. The results then include the costs of reaching it.
@@ -217,11 +242,10 @@ class Sweep:
         Returns:
             A dict of means and standard deviations for each setting, and for each baseline.
         """
-        rows = results.with_baselines(self.rows(target), self.folder)
-        return results.over_seeds(rows, results.settings_in(rows))
+        return self._means(self._finished_rows(target)[0])
 
     def table(self, target: float | None = None) -> pd.DataFrame:
-        """Summarise the runs of each setting over their seeds, in a data frame.
+        """Summarise the finished runs of each setting over their seeds, in a data frame.
 
         Args:
             target: An accuracy such as 0.9. The results then include the costs of reaching it. The
@@ -246,7 +270,7 @@ class Sweep:
         """
         from fluffle.report.entry_points import plot
 
-        return plot([run.folder for run in self], metric, by)
+        return plot(self._folders, metric, by)
 
     def report(
         self, out: str | Path | None = None, *, target: float | None = None,
@@ -266,10 +290,9 @@ class Sweep:
         """
         from fluffle.report.entry_points import report
 
-        folders = [run.folder for run in self]
-        if not folders:
+        if not self.runs:
             raise UserError(f"{self.folder} has nothing to report yet: no run has ended")
-        return report(folders, Path(out) if out else self.folder / "report", target, price)
+        return report(self._folders, Path(out) if out else self.folder / "report", target, price)
 
     def save_table(
         self, path: str | Path, columns: Sequence[str] = (), *, target: float | None = None,
@@ -290,21 +313,20 @@ class Sweep:
             The path of the file.
 
         Raises:
-            UserError: If the suffix is none of these, or no run has ended yet.
+            UserError: If the suffix is none of these, or no run has finished yet.
         """
         path = Path(path)
         kind = FORMAT_BY_SUFFIX.get(path.suffix)
         if kind is None:
             raise UserError(f"{path}: the name must end in {', '.join(SUFFIXES.values())}")
-        runs = self.runs
-        if not runs:
-            raise UserError(f"{self.folder} has no results yet: no run has ended")
-        rows = self.rows(target)
+        rows, note = self._finished_rows(target)
+        if not rows:
+            raise UserError(f"{self.folder} has no results yet: no run has finished")
         results.warn_of_unlike(rows)
-        caption = (
-            results.caption_of(rows, runs[0], parent=self.folder) if caption is None else caption
-        )
-        table = self.table_rows(target)
+        if caption is None:
+            first = Run(self.folder / rows[0]["run"])
+            caption = f"{results.caption_of(rows, first, parent=self.folder)} {note}".rstrip()
+        table = self._means(rows)
         deciding = results.deciding_columns(rows, self.plan.experiments)
         results.write_rows(
             table, kind, path, wanted=columns, target=target, caption=caption, deciding=deciding
@@ -318,7 +340,8 @@ class Sweep:
             target: An accuracy such as 0.9. The results then include the costs of reaching it.
         """
         results.write_rows(self.rows(target), "csv", self.folder / RUNS)
-        results.write_rows(self.table_rows(target), "csv", self.folder / TABLE)
+        finished, _ = only_finished(self._folders)  # the sweep has just said which runs are left
+        results.write_rows(self._means(self._rows(finished, target)), "csv", self.folder / TABLE)
 
     def _settings(self, taken: Collection[str]) -> dict[str, dict[str, Any]]:
         """Returns each run's settings by its folder. Keys are shortened, as in ``quorum`` for

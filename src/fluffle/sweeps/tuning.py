@@ -37,7 +37,6 @@ from fluffle.sweeps.plan import (
     repeat_folder,
 )
 from fluffle.sweeps.planned_run import PlannedRun, Settings, label_of
-from fluffle.sweeps.run_statuses import status_of
 from fluffle.sweeps.validation_scores import (
     check_one_metric,
     check_validates,
@@ -145,7 +144,7 @@ class Tuning:
 
         Raises: UserError if the run has not measured them on validation examples.
         """
-        found = score(run, TUNING) if status_of(run) == "finished" else None
+        found = score(run, TUNING)
         if found is None:
             return None
         return found, None if self._target is None else seconds_to(run, self._target)

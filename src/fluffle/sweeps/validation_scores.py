@@ -17,11 +17,11 @@ from fluffle.aggregator.ledger.facts.totals import counted_by_version, newest_ev
 from fluffle.aggregator.ledger.view import open_ledger
 from fluffle.aggregator.strategies.evaluation_score import decision_metrics, score_of
 from fluffle.base.logs import warn
+from fluffle.results.completion import is_finished
 from fluffle.schemas import Experiment, UserError
 from fluffle.schemas.messages import VALIDATION
 from fluffle.schemas.metrics.criterion import Criterion, criterion_of
 from fluffle.sweeps.planned_run import PlannedRun
-from fluffle.sweeps.run_statuses import DONE, status_of
 
 _log = logging.getLogger(__name__)
 
@@ -56,7 +56,7 @@ def score(folder: Path, chooser: str = "halving") -> float | None:
 
     Raises: UserError if the run measured nothing on validation examples.
     """
-    if status_of(folder) not in DONE:
+    if not is_finished(folder):
         return None
     with open_ledger(folder) as ledger:
         _, metrics = result_evaluation(ledger)

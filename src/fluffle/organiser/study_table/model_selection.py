@@ -20,6 +20,7 @@ from fluffle.base.durable_files import replace_file
 from fluffle.base.output_files import explain_os_errors
 from fluffle.config.differences import differences, format_value, not_defaults, without_site_scales
 from fluffle.results.code_variants import variants_of
+from fluffle.results.completion import is_finished, only_finished
 from fluffle.schemas import Experiment, UserError
 from fluffle.schemas.metrics.criterion import criterion_of
 from fluffle.schemas.metrics.site_metrics import evaluation_set_name, is_mean
@@ -180,7 +181,7 @@ class ChosenSettings:
 
 def choices_among(folders: Sequence[Path]) -> list[ChosenSettings]:
     """Returns a choice for each set of validators that finished runs have."""
-    finished = [one for one in folders if read_run_meta(one).get("status") == "finished"]
+    finished = [one for one in only_finished(folders)[0] if read_run_meta(one)]
     if not finished:
         raise UserError("There is no table yet, because no run in this folder has finished.")
     runs = [*map(ChosenVersion.of, finished)]
@@ -209,8 +210,7 @@ def choices_among(folders: Sequence[Path]) -> list[ChosenSettings]:
 def _with_final(choice: ChosenSettings) -> ChosenSettings:
     if not choice.experiment.task.final_model:
         return choice
-    is_finished = read_run_meta(choice.final_folder).get("status") == "finished"
-    final = ChosenVersion.of(choice.final_folder) if is_finished else None
+    final = ChosenVersion.of(choice.final_folder) if is_finished(choice.final_folder) else None
     trainers = {site for one in (*choice.versions, final) if one for site in one.trainers}
     others = tuple(site for site in choice.experiment.residents if site not in trainers)
     return replace(
