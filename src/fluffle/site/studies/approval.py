@@ -342,7 +342,7 @@ class SiteStudy:
     def _place(self, inputs: Inputs) -> str:
         """Returns the path under which the running site finds the data."""
         last = self._approval_of(inputs.like) if inputs.like else self.last_approval
-        data = inputs.data or (last and Path(last.data))
+        data = inputs.data or (Path(last.data) if last else None)
         if data is None:
             offer = ""
             if self.earlier and (approval := self.earlier.approval):
