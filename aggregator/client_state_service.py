@@ -29,7 +29,6 @@ from fluffle.schemas.weights.client_states import (
     pack_state_file,
 )
 from fluffle.schemas.wire.field_types import is_site
-from fluffle.schemas.wire.headers import CHECKS_STATE
 
 _log = logging.getLogger(__name__)
 
@@ -57,8 +56,6 @@ class StateService:
         self._in_version: dict[str, str] = {}
         #: The update that is being judged, and the state that came with it.
         self._arrived: tuple[ClientUpdate, Tensors] | None = None
-        #: The worker of each client's last accepted update.
-        self._workers: dict[str, str] = {}
         self._losses = 0
 
     def start(self) -> None:
@@ -67,7 +64,6 @@ class StateService:
             if self._shared_state:
                 _log.warning("--shared-state has no effect: no simulated client keeps a state")
             return
-        self._workers = self._ledger.last_workers()
         if reason := self._coordinator.plan.why_states_stay:
             _log.info(
                 f"the clients' states stay at the workers, because {reason}. All workers must have "
@@ -109,15 +105,8 @@ class StateService:
                 tensors = copy_tensors(tensors)
             update = update.model_copy(update={"tensors": tensors})
             delivery = replace(delivery, envelope=delivery.envelope.with_message(update))
-        if CHECKS_STATE not in delivery.envelope.headers and self._may_be_lost(update):
-            update = update.model_copy(update={"lost_state": "perhaps"})
         self._arrived = update, state
         return delivery, update
-
-    def _may_be_lost(self, update: ClientUpdate) -> bool:
-        """A worker before 0.7.0 can fetch no state, and does not say whether it has found one."""
-        is_real = self._ledger.durable  # a simulation has all states
-        return is_real and bool(update.after) and self._workers.get(update.client) != update.worker
 
     def keep(self) -> None:
         """Store the state of the update from ``take_from``, because this update was accepted."""
@@ -127,7 +116,6 @@ class StateService:
         if state:
             name = state_name(update.after or "", update.turn, update.base_version)
             self._ledger.keep_state((update.client, name), state)
-        self._workers[update.client] = update.worker
         if update.lost_state:
             self._warn_of_loss(update)
 
@@ -137,18 +125,10 @@ class StateService:
 
     def _warn_of_loss(self, update: ClientUpdate) -> None:
         self._losses += 1
-        if update.lost_state == "perhaps":
-            said = (
-                f"{update.worker} is older than 0.7.0, so it had the state of client "
-                f"{update.client} only if all workers share its --state folder. Upgrade it"
-            )
-        else:
-            said = (
-                f"{update.worker} has trained client {update.client} without its state, which "
-                "neither the run folder nor this worker had. The worker's log says more"
-            )
         _log.warning(
-            f"{said} ({self._losses} such updates since this aggregator started)",
+            f"{update.worker} has trained client {update.client} without its state, which neither "
+            "the run folder nor this worker had. The worker's log says more "
+            f"({self._losses} such updates since this aggregator started)",
             extra={"kind": f"lost state at {update.worker}", "every_s": _SAID_EVERY_S},
         )
 

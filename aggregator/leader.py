@@ -53,13 +53,13 @@ from fluffle.aggregator.observers.live_status import StatusObserver
 from fluffle.aggregator.observers.progress_log import ProgressLog
 from fluffle.aggregator.observers.run_notes import RunNotes
 from fluffle.aggregator.observers.traces import TurnTraces
+from fluffle.aggregator.other_releases import OtherReleases
 from fluffle.aggregator.participants import LOGGED_EVERY_S, Participants
 from fluffle.aggregator.run_context import RunContext
 from fluffle.aggregator.strategies.registry import find_user_strategy
 from fluffle.base.checkpoint_fields import saved_fields
 from fluffle.base.errors import UserError
 from fluffle.broker import AggregatorPort, Delivery, Envelope
-from fluffle.broker.transport import WHOLE
 from fluffle.schemas import (
     Assignment,
     ClientFailed,
@@ -74,12 +74,12 @@ from fluffle.schemas import (
     transforms,
 )
 from fluffle.schemas.codec import MAX_TENSORS, one_line
-from fluffle.schemas.earlier import is_legacy_record
 from fluffle.schemas.messages import FromWorker, StateRequest
 from fluffle.schemas.metrics.site_metrics import is_mean
 from fluffle.schemas.tensors import spec
 from fluffle.schemas.wire.field_types import is_site
-from fluffle.schemas.wire.headers import COPY, MAX_DELIVERIES, ONLY_FOR, PASSED, RETURNED
+from fluffle.schemas.wire.headers import COPY, EVERYBODY, MAX_DELIVERIES, ONLY_FOR, PASSED, RETURNED
+from fluffle.schemas.wire.protocol import REFUSES_PROTOCOL
 from fluffle.schemas.wire.worker_news import MAX_ENTRIES, worker_key
 
 _log = logging.getLogger(__name__)
@@ -112,9 +112,6 @@ class Leader:
         self.outcome: str | None = None
         self._participants = participants = Participants(coordinator, ledger, port, run)
         self.presence = participants.presence
-        table = coordinator.experiment.transfer
-        chosen = table.whole_models if table else None
-        self._sends_whole_models = is_legacy_record(ledger.meta) if chosen is None else chosen
         self._experiment = coordinator.experiment
         self._ledger = ledger
         self._port = port
@@ -134,6 +131,7 @@ class Leader:
             status,
             *observers,
         )
+        self._releases = OtherReleases(port, coordinator.run)
         self._intake = Intake(port, participants.senders, resumes=ledger.durable)
         self._states = StateService(coordinator, ledger, port, run.shared_state)
         #: How many updates may wait for the ledger.
@@ -199,6 +197,7 @@ class Leader:
                 _log.warning("waiting for the helper to unmask version %d", asked.version)
                 self._ask(asked)
             return False
+        self._releases.hear(envelope, "the helper")
         try:
             masks = envelope.message()
         except DecodeError:
@@ -250,6 +249,10 @@ class Leader:
 
     def _on_delivery(self, delivery: Delivery) -> None:
         envelope = delivery.envelope
+        self._releases.hear(envelope)
+        if REFUSES_PROTOCOL in envelope.headers and envelope.mismatch is None:
+            self._port.ack([] if delivery.is_event else [delivery])
+            return
         if delivery.is_event:
             self._on_event(envelope)
             return
@@ -432,6 +435,8 @@ class Leader:
             headers[MAX_DELIVERIES] = 2 if effect.only_for is None else 1
         if effect.only_for:
             headers[ONLY_FOR] = " ".join(map(worker_key, effect.only_for[:MAX_ENTRIES]))
+        elif self._participants.has_real_workers:
+            headers[ONLY_FOR] = EVERYBODY  # ``other_releases`` says why
         if headers:
             turns = [replace(turn, headers={**turn.headers, **headers}) for turn in turns]
         self._port.assign(turns, effect.expires_s)
@@ -478,8 +483,6 @@ class Leader:
         headers = self._participants.model_headers()
         if self._states.offer is not None:
             headers |= self._states.offer.headers()
-        if self._sends_whole_models:
-            headers[WHOLE] = 1
         return Envelope.of(model, headers)
 
     def _traffic(self, delivery: Delivery) -> Traffic:

@@ -20,7 +20,6 @@ from fluffle.aggregator.coordinator.effects import (
     RecordDeparture,
 )
 from fluffle.aggregator.coordinator.rejection_groups import REASONS
-from fluffle.aggregator.earlier import join_by_update, stall_report_of_transfer, warn_if_unchecked
 from fluffle.aggregator.ledger.experiment_and_environment import MAX_DEVICE_NAME, record_device
 from fluffle.aggregator.ledger.facts.site_verdicts import newest_verdicts
 from fluffle.aggregator.ledger.writer import Ledger
@@ -47,9 +46,9 @@ from fluffle.schemas.wire.headers import (
     NO_EVALUATIONS,
     RATIONED,
     RESUMED_FROM,
-    TAKES_SITE_METRICS,
     TRAINED_ON,
 )
+from fluffle.schemas.wire.protocol import RELEASE
 from fluffle.schemas.wire.stall_header import StallReport
 from fluffle.schemas.wire.transfer_progress import TransferProgress
 from fluffle.schemas.wire.verdict_headers import (
@@ -78,7 +77,8 @@ class Participants(Observer):
         self.senders = SenderPermissions(experiment, other_sites, port.is_site)
         #: The headers that name the run's task. They travel with each plan.
         self.task_headers = task_headers(coordinator.run.run_id, experiment, run.code)
-        self.has_real_workers = run.clock == "real" and experiment.task.clients > 0
+        self._is_real = run.clock == "real"
+        self.has_real_workers = self._is_real and experiment.task.clients > 0
         self._coordinator = coordinator
         self._experiment = experiment
         self._ledger = ledger
@@ -152,7 +152,6 @@ class Participants(Observer):
         if site not in self._experiment.residents:
             return
         is_for_this_leader = message.run == self._coordinator.run
-        join_by_update(self.presence, site, message)
         self.presence.saw(site)
         if is_for_this_leader:
             self._log_lost_versions(site, envelope)
@@ -192,14 +191,14 @@ class Participants(Observer):
             return []
         if CRASHED in envelope.headers and self._is_from_pooled_worker(event, envelope.user_id):
             return self._on_crash(event, _count(envelope, MEMORY))
+        if event.kind == "unable" and envelope.mismatch and event.run == self._coordinator.run:
+            return self._on_other_release(event, envelope)
         device = printable(str(envelope.headers.get(TRAINED_ON, "")), MAX_DEVICE_NAME)
         if device and device != self.presence.trained_on.get(event.worker):
             record_device(self._ledger.folder, device)
         self.presence.hear(event, device, TransferProgress.of(envelope.headers))
         if event.worker in self._experiment.residents:
             self._log_lost_versions(event.worker, envelope)
-            if self.task_headers:
-                warn_if_unchecked(event, envelope.headers)
         effects = self._pass_to_coordinator(event, envelope)
         if self._is_from_pooled_worker(event, envelope.user_id):
             if event.kind == "left":
@@ -215,6 +214,13 @@ class Participants(Observer):
                 event, self._clock(), promised or None, memory, examples
             )
         return effects
+
+    def _on_other_release(self, event: Event, envelope: Envelope) -> list[Effect]:
+        """Wait no longer for the sender. It has not failed, and ``OtherReleases`` names it."""
+        self.presence.saw(event.worker)
+        if self._is_from_pooled_worker(event, envelope.user_id):
+            return self._coordinator.on_worker(event, self._clock())
+        return self._pass_to_coordinator(event, envelope)
 
     def _on_crash(self, event: Event, memory: int) -> list[Effect]:
         """The worker stays present, because its next process may already have joined."""
@@ -239,9 +245,7 @@ class Participants(Observer):
         now = self._clock()
         match event.kind:
             case "training":
-                headers = envelope.headers
-                stall_report = StallReport.of(headers) or stall_report_of_transfer(headers)
-                return coordinator.on_report(client, now, stall_report)
+                return coordinator.on_report(client, now, StallReport.of(envelope.headers))
             case "joined":
                 return coordinator.on_joined(client, now)
             case "left":
@@ -278,7 +282,6 @@ class Participants(Observer):
         experiment = self._experiment
         headers = dict(self.task_headers)
         if experiment.residents:
-            headers[TAKES_SITE_METRICS] = 1
             if self._coordinator.run.epoch > 1:
                 headers[RESUMED_FROM] = self._resumed_from
             limit = 0 if experiment.has_site_rounds else experiment.max_staleness
@@ -306,6 +309,8 @@ class Participants(Observer):
         # Every mailbox gets what is published, also that of a site which has withdrawn.
         if self._withdrawn:
             envelope = replace(envelope, on_request=True)
+        if self._is_real and isinstance(model := envelope.content, GlobalModel):
+            envelope = replace(envelope, content=model.model_copy(update={"release": RELEASE}))
         self._port.publish_model(envelope)
 
     def finish(self) -> None:

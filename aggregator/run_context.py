@@ -13,7 +13,6 @@ from pathlib import Path
 from fluffle.broker.tracing import OFF, Tracing
 from fluffle.plugins.registry import default_code_folder
 from fluffle.schemas import Experiment, Tensors
-from fluffle.schemas.earlier import BEGUN
 from fluffle.schemas.metadata.provenance import DataDescription, TaskFingerprint
 
 
@@ -63,8 +62,6 @@ class RunContext:
     pauses: bool = False
     #: Whether a halving has lowered the limits. It is then no failure if no update counts in time.
     is_shortened: bool = False
-    #: The release whose rules a new run has, as in ``BEGUN``. The runs of a sweep have the sweep's.
-    defaults_of: str = BEGUN["defaults_of"]
 
     def new_run_id(self) -> str:
         """Returns the id for a new run. A run that already exists in the folder keeps its own

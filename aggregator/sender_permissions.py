@@ -65,7 +65,7 @@ class SenderPermissions:
     def _trusts_new_user(self, user: str) -> bool:
         if self._is_site(user):
             return False
-        # Operators may choose any name for an evaluator, and earlier releases marked no sites.
+        # Operators may choose any name for an evaluator, and a site's mark may be missing.
         if self._sites:
             _log.warning(
                 f"the broker's user {one_line(user)} acts as an evaluator or a worker, but could "

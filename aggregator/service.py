@@ -28,7 +28,6 @@ from fluffle.aggregator.replication.replica import Replica
 from fluffle.aggregator.run_context import RunContext
 from fluffle.aggregator.selections.registry import make_selection
 from fluffle.aggregator.strategies.base import default_algorithm
-from fluffle.aggregator.strategies.earlier import drops_writes
 from fluffle.aggregator.strategies.registry import find_user_strategy, make_strategy, with_privacy
 from fluffle.base.logs import warn
 from fluffle.broker import AggregatorPort, Closed, Envelope, LeadershipLost
@@ -174,11 +173,6 @@ class AggregatorService:
         """How the run ended; None during the run."""
         return self._leader.outcome if self._leader else self._ended
 
-    @property
-    def meta(self) -> dict[str, str]:
-        """The ledger's facts about the run, after ``begin``."""
-        return self._ledger.meta
-
     def begin(self, restored: bool = False) -> None:
         """Start or resume the run. The connection to the broker must hold the leader's lock.
 
@@ -273,8 +267,7 @@ class AggregatorService:
         run_id = self._run.new_run_id()
         clock = self._run.clock
         has_changes = ledger.check_continues(replace(self._run, experiment=experiment))
-        code, defaults_of = self._run.code, self._run.defaults_of
-        if not ledger.open_run(experiment, run_id, started, clock, code, defaults_of):
+        if not ledger.open_run(experiment, run_id, started, clock, self._run.code):
             if has_changes:
                 _log.warning("This run has finished, so its results are from before the change.")
             self._ended = ledger.meta["status"]
@@ -323,9 +316,7 @@ class AggregatorService:
         checkpoint = ledger.load()
         self._port.purge_assignments()
         meta = ledger.meta
-        strategy = make_strategy(
-            experiment, self._run.code, is_legacy_record(meta), self._disk(), drops_writes(meta)
-        )
+        strategy = make_strategy(experiment, self._run.code, is_legacy_record(meta), self._disk())
         if (own := find_user_strategy(strategy)) is not None:
             own.tell_use()
         if attribute := meta.get("unsaved_attribute"):
@@ -410,9 +401,9 @@ class AggregatorService:
             )
             # The sites may know a higher epoch than a restored ledger, and would ignore its models.
             self._ledger.lead(newer_than=int(time.time() * 1000))
-        elif newest is None or (model := newest.model()) is None:
+        elif newest is None or newest.model() is None:
             self._ledger.lead()
-        elif newest.headers.get("run_id") != run_id or model.plan.assessed_by is not None:
+        elif newest.headers.get("run_id") != run_id:
             self._ledger.lead(newer_than=int(newest.headers.get("run_started", 0)))
         else:
             _, epoch, version, _ = model_order(newest.headers)

@@ -74,7 +74,7 @@ from typing import Self
 from fluffle.base.memory import trim_memory
 from fluffle.base.sizes import MIB
 from fluffle.broker.errors import CannotKeep
-from fluffle.broker.transport import PARTS_SIZE, WHOLE, Envelope
+from fluffle.broker.transport import PARTS_SIZE, Envelope
 from fluffle.schemas import GlobalModel, Message
 from fluffle.schemas.codec import MAX_BODY_BYTES, Buffer
 
@@ -82,11 +82,9 @@ from fluffle.schemas.codec import MAX_BODY_BYTES, Buffer
 LARGE_BYTES = MIB
 #: The same for the model of a run with sites. Every site receives every version of such a model.
 LARGE_FOR_SITES_BYTES = 256 * 1024
-#: The same with ``transfer.whole_models``.
-_LARGE_FOR_PREVIEW_BYTES = 16 * MIB
 #: The size of a part, if the broker accepts it. Longer parts need more memory everywhere.
 PART_BYTES = MIB
-#: The longest part that is accepted. Earlier releases send parts of this size.
+#: The longest part that is accepted. Parts of this size may still wait in a queue.
 MAX_PART_BYTES = 4 * MIB
 #: If a broker accepts only smaller messages than this, sending fails.
 MIN_PART_BYTES = 64 * 1024
@@ -108,7 +106,7 @@ AHEAD = "parts_ahead"
 #: In the notice of a rounded model: the prefix of the headers for the exact model's parts.
 EXACT = "parts_exact."
 PART = "part"
-#: A message that only finds out whether a queue for parts exists. All releases ignore it.
+#: A message that only finds out whether a queue for parts exists. Receivers ignore it.
 TRIAL = Envelope(b"", PART)
 
 
@@ -117,8 +115,6 @@ def is_large(envelope: Envelope) -> bool:
     content = envelope.content
     is_for_sites = isinstance(content, GlobalModel) and content.plan.residents is not None
     whole = LARGE_FOR_SITES_BYTES if is_for_sites else LARGE_BYTES
-    if WHOLE in envelope.headers:
-        whole = _LARGE_FOR_PREVIEW_BYTES
     return (envelope.on_request or whole < envelope.size) and envelope.size <= MAX_BODY_BYTES
 
 
@@ -131,7 +127,7 @@ class Parts:
     size: int
     #: The place in a stream after which the parts begin.
     offset: int = 0
-    #: The size of each part but the last. 0.4.0 does not name it.
+    #: The size of each part but the last.
     length: int = MAX_PART_BYTES
 
     @classmethod

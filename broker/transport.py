@@ -21,18 +21,30 @@ from functools import cached_property
 from pathlib import Path
 from typing import Protocol
 
-from fluffle.schemas import DecodeError, GlobalModel, Message, decode, encode, encoded_size
+import msgpack
+
+from fluffle.schemas import (
+    SCHEMA_VERSION,
+    DecodeError,
+    Event,
+    GlobalModel,
+    Message,
+    RunStamp,
+    decode,
+    encode,
+    encoded_size,
+)
 from fluffle.schemas.codec import MAX_BODY_BYTES, Buffer, iter_encode
 from fluffle.schemas.messages import ModelNotice, model_order
 from fluffle.schemas.study.letters import Letter
+from fluffle.schemas.wire.protocol import REFUSES_PROTOCOL, Mismatch
+from fluffle.schemas.wire.refusal_codes import RefusalCode
 from fluffle.schemas.wire.transfer_progress import TransferProgress
 
 #: The header of a notice with the size of its whole message (``fluffle.broker.parts``).
 PARTS_SIZE = "parts_size"
 #: The header of a model's notice with the hash of its tensors.
 WEIGHTS = "weights_sha256"
-#: A header of the models of a run with ``transfer.whole_models``.
-WHOLE = "whole"
 #: A worker repeats its request for a state after this many seconds, because events may be lost.
 ASK_AGAIN_S = 5.0
 
@@ -59,6 +71,8 @@ class Envelope:
     on_request: bool = False
     #: For a model: the hash of its tensors, if the sender has already computed it.
     weights_sha256: str = ""
+    #: Set on arrival, if the sender has another protocol.
+    mismatch: Mismatch | None = None
 
     @cached_property
     def size(self) -> int:
@@ -134,6 +148,21 @@ class Envelope:
         if not isinstance(size := self.headers.get(PARTS_SIZE), int):
             return model
         return ModelNotice(**dict(model), sha256=str(self.headers.get(WEIGHTS, "")), size=size)
+
+
+def refusal_of(envelope: Envelope, worker: str) -> Envelope | None:
+    """Returns the event that tells the sender of a model or turn that it has another protocol.
+    Returns None if it has the same, or if the headers name no run.
+    """
+    if envelope.mismatch is None or (run := RunStamp.of(envelope.headers)) is None:
+        return None
+    why = envelope.mismatch.line("it", "the aggregator")
+    event = Event(run=run, kind="unable", worker=worker, reason=why)
+    return Envelope.of(event, {REFUSES_PROTOCOL: 1, **RefusalCode.NOT_READY.headers()})
+
+
+#: If a worker up to 0.9.0 finds this among the turns, it ends, and asks its user for an upgrade.
+DISMISSAL = Envelope(msgpack.packb({"schema": SCHEMA_VERSION + 1}), "dismissal")
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -345,7 +374,7 @@ class WorkerPort(Protocol):
 
     def receive_assignment(self, timeout_s: float) -> Delivery | None:
         """Returns the next turn. ``slots`` limits the number of turns that are neither acked nor
-        released. Raises: Closed.
+        released. The port itself refuses the turns of another protocol. Raises: Closed.
         """
 
     def pause_turns(self, is_paused: bool) -> None:

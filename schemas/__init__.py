@@ -2,7 +2,7 @@
 
 from fluffle.base.errors import MayPass, UserError
 from fluffle.schemas.codec import SCHEMA_VERSION, decode, encode, encoded_size
-from fluffle.schemas.errors import DecodeError, NewerSchema
+from fluffle.schemas.errors import DecodeError
 from fluffle.schemas.experiment import Experiment
 from fluffle.schemas.messages import (
     Assignment,
@@ -32,7 +32,6 @@ __all__ = [
     "Masks",
     "MayPass",
     "Message",
-    "NewerSchema",
     "Plan",
     "RunStamp",
     "Tensors",

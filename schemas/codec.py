@@ -32,8 +32,8 @@ from pydantic import ValidationError
 
 from fluffle.base.sizes import MIB
 from fluffle.schemas import format_versions
-from fluffle.schemas.errors import DecodeError, NewerSchema
-from fluffle.schemas.messages import TYPES, Message
+from fluffle.schemas.errors import DecodeError
+from fluffle.schemas.messages import TYPES, GlobalModel, Message
 from fluffle.schemas.plan import Plan
 from fluffle.schemas.tables.columns import columns_to_json
 from fluffle.schemas.tensors import DTYPES, NAME, Array, Tensors, dtype_name, raw_bytes
@@ -61,6 +61,9 @@ MAX_RANK = 8
 #: The largest length of ``data`` that fits into msgpack's bin32.
 MAX_DATA_BYTES = 2**32 - 1
 _ALIGN = 16
+#: How the key for a model's ``release`` begins. Up to 0.9.0, a receiver reads no protocol's number.
+#: But it refuses an unknown key, and shows the key's first 40 characters to its user.
+_RELEASE_KEY = "Fluffle "
 #: Tensors follow the head. The other fields travel in headers.
 _NOT_IN_HEAD = frozenset(("tensors", *EVALUATION_FIELDS, *OPTIONAL))
 
@@ -103,6 +106,8 @@ def _parts_of(message: Message) -> tuple[dict[str, Any], Tensors | None]:
     fields["run"] = message.run.__dict__
     if (plan := fields.get("plan")) is not None:
         fields["plan"] = plan_fields(plan)
+    if release := fields.pop("release", None):
+        fields[f"{_RELEASE_KEY}{release}, unreadable for 0.9.0"] = 0
     return {"schema": SCHEMA_VERSION, "type": message.type, **fields}, message.payload
 
 
@@ -126,7 +131,7 @@ def decode(body: Buffer) -> Message:
         if type(schema) is not int or schema < SCHEMA_VERSION:
             raise DecodeError(f"the message must have schema = {SCHEMA_VERSION}")
         if schema > SCHEMA_VERSION:
-            raise NewerSchema(
+            raise DecodeError(
                 f"the message has schema {schema}, but this Fluffle reads only schemas up to "
                 f"{SCHEMA_VERSION}"
             )
@@ -134,6 +139,8 @@ def decode(body: Buffer) -> Message:
         cls = TYPES.get(name) if isinstance(name, str) else None
         if cls is None:
             raise DecodeError("unknown message type")
+        if cls is GlobalModel:
+            head = {key: one for key, one in head.items() if not key.startswith(_RELEASE_KEY)}
         field = cls.model_fields.get("tensors")
         if tensors is None and field is not None and field.is_required():
             raise DecodeError("the message has no tensors, but its type needs them")

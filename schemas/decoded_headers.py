@@ -23,7 +23,6 @@ class ModelHeaders:
     run_id: str
     order: ModelOrder
     max_staleness: int | None
-    takes_site_metrics: bool
     resumed_from: int | None
     best_follows: bool
     best_version: int | None
@@ -41,7 +40,6 @@ class ModelHeaders:
             run_id=run_id,
             order=model_order(headers),
             max_staleness=_number(headers.get(names.MAX_STALENESS)),
-            takes_site_metrics=names.TAKES_SITE_METRICS in headers,
             resumed_from=_number(headers.get(names.RESUMED_FROM)),
             best_follows=names.BEST_FOLLOWS in headers,
             best_version=_number(headers.get(names.BEST_VERSION)),

@@ -13,11 +13,8 @@ from typing import Any
 #: The preview of 0.1.0 stored this key for every strategy. Later releases store this key only for
 #: fedasync, whose rules have not changed.
 _OF_FIRST = "mixing"
-#: Since 0.3.0, a new ledger and a new sweep's plan have this entry. It is never changed, so it
-#: shows the rules that no key of the experiment has. Earlier releases ignore its value.
+#: Since 0.3.0, a new ledger and a new sweep's plan have this entry. It is never changed.
 BEGUN = {"defaults_of": "0.9.0"}
-#: The value that 0.3.0 to 0.8.0 have stored.
-_BEFORE_RANDOM_TIES = "0.3.0"
 
 
 def is_legacy_record(record: Mapping[str, Any]) -> bool:
@@ -25,16 +22,6 @@ def is_legacy_record(record: Mapping[str, Any]) -> bool:
     ledger, or the sweep's plan.
     """
     return not BEGUN.keys() <= record.keys()
-
-
-def defaults_of(record: Mapping[str, Any]) -> str:
-    """Returns the value of ``BEGUN`` for the runs that repeat this run, or belong to this sweep."""
-    return str(record.get("defaults_of", _BEFORE_RANDOM_TIES))
-
-
-def has_random_ties(record: Mapping[str, Any]) -> bool:
-    """Returns False if simultaneous answers arrive in the order of their turns, as up to 0.8.0."""
-    return defaults_of(record) != _BEFORE_RANDOM_TIES
 
 
 def upgrade_tables(document: Mapping[str, Any]) -> Mapping[str, Any]:

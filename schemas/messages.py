@@ -70,6 +70,14 @@ class RunStamp(Strict):
     run_started: Count
     epoch: Count
 
+    @classmethod
+    def of(cls, headers: Mapping[str, int | str]) -> Self | None:
+        """Returns the stamp in a message's headers; None if they have none."""
+        try:
+            return cls.model_validate({key: headers.get(key) for key in cls.model_fields})
+        except ValidationError:
+            return None
+
 
 class Message(Strict):
     """A message. ``type`` is the message's name in the protocol and in RabbitMQ's UI."""
@@ -119,6 +127,8 @@ class GlobalModel(Message):
     #: With ``plan.keeps_with_server``: the ``StateName`` from which each of the plan's sites
     #: continues, separated by commas.
     site_states: Annotated[str, Field(pattern=_STATE_NAMES, max_length=10_000)] | None = None
+    #: Only for sending: the aggregator's release, which makes the model unreadable up to 0.9.0.
+    release: Text | None = None
     tensors: Payload
 
     def state_of(self, site: str) -> str | None:
@@ -198,6 +208,18 @@ class Assignment(Message):
             turn=INITIALISE,
             version=0,
             plan=plan,
+        )
+
+    def passed_by(self, worker: str) -> ClientFailed:
+        """Returns the answer that leaves this turn to the others, with the header ``PASSED``."""
+        return ClientFailed(
+            run=self.run,
+            update_id=self.assignment_id,
+            client=self.client,
+            turn=self.turn,
+            base_version=self.version,
+            worker=worker,
+            reason="the worker leaves this turn to the others",
         )
 
     @property
@@ -330,7 +352,7 @@ class Event(Message):
 
     type: ClassVar[str] = "event"
 
-    #: unable: this worker cannot read the run's models; ``reason`` names the unknown part.
+    #: unable: this worker cannot take part, and ``reason`` says why.
     #: left, with a ``reason``: it stands by, and may join again.
     #: evaluating: an evaluator begins to measure ``version``.
     kind: Literal["joined", "training", "left", "unable", "evaluating"]

@@ -22,7 +22,7 @@ from fluffle.schemas.wire.task_headers import RunTask
 class Plan(PlanTable):
     """How clients train a model: the part of an experiment that is sent with the model."""
 
-    newer = ("assessed_by", "dp_sgd", "scheduled_rate")
+    newer = ("dp_sgd", "scheduled_rate")
 
     seed: int = Field(ge=0, lt=2**32)
     sends: Literal["delta", "weights"]
@@ -52,15 +52,10 @@ class Plan(PlanTable):
     dp_sgd: DpSgdTable | None = None
     #: How updates are masked.
     secure: SecurePlan | None = None
-    #: Whether the strategy sends extras, or gives turns their own weights or work. Workers of 0.2.0
-    #: would ignore some of these, and this key makes them refuse the plan.
+    #: Whether the strategy sends extras, or gives turns their own weights or work.
     extras: Literal[True] | None = None
-    #: Whether the client's algorithm computes with a rate that ``version_schedule`` changes.
-    #: Workers of 0.7.0 would take the unchanged rate, and this key makes them refuse the plan.
+    #: Has no effect. The models in stored checkpoints and on a broker may have it.
     scheduled_rate: Literal[True] | None = None
-    #: After a run: the sites that are asked to measure this model (``schemas.study.assessment``),
-    #: separated by spaces.
-    assessed_by: Annotated[str, Field(max_length=33_000)] | None = None
 
     _code: Path | None = PrivateAttr(None)
     _data: Path | None = PrivateAttr(None)
@@ -174,7 +169,6 @@ class Plan(PlanTable):
         code: the folder of the experiment's files. data: the place of the task's data.
         """
         asks = implied_algorithm(asks, experiment.training)
-        uses_rate = asks in ("control-variate-II", "normaliser")
         plan = cls(
             seed=experiment.experiment.seed,
             sends=sends,
@@ -188,7 +182,6 @@ class Plan(PlanTable):
             identity="broker" if experiment.identity == "broker" else None,
             asks=asks,
             extras=extras or None,
-            scheduled_rate=True if uses_rate and experiment.training.version_schedule else None,
             update=experiment.update_steps or None,
             bits=experiment.bits,
             weights=experiment.weights,

@@ -114,9 +114,8 @@ class TransferTable(Table):
     #: sizes. The aggregator's model, its evaluations and the last version stay exact. Default: all
     #: travel exactly.
     bits: Bits | None = None
-    #: Send each exact model of up to 16 MiB whole to every worker. Workers of the preview of 0.1.0
-    #: need this; a slow link cannot carry it. Default: false, unless the run began before 0.3.0.
-    whole_models: Annotated[bool | None, MayChange()] = None
+    #: Has no effect, because large models always travel in parts.
+    whole_models: bool | None = None
 
 
 class CostTable(Table):

@@ -73,8 +73,7 @@ from fluffle.aggregator.coordinator.version_decision import Wait
 from fluffle.aggregator.coordinator.worker_failures import WorkerFailures
 from fluffle.aggregator.coordinator.workers import Workers, pays_to_prefetch
 from fluffle.aggregator.strategies.base import Strategy, default_algorithm
-from fluffle.aggregator.strategies.earlier import needs_new_workers
-from fluffle.aggregator.strategies.extras import takes_any_extras
+from fluffle.aggregator.strategies.extras import exchanges_extras, takes_any_extras
 from fluffle.aggregator.triggers.registry import make_trigger
 from fluffle.base.checkpoint_fields import saved_fields
 from fluffle.schemas import (
@@ -134,7 +133,7 @@ class Coordinator:
         self.experiment = experiment
         self.run = run
         trigger = make_trigger(experiment, code)
-        extras = needs_new_workers(strategy)
+        extras = exchanges_extras(strategy)
         #: The plan that workers receive.
         self.plan = Plan.of(
             experiment, strategy.sends, default_algorithm(strategy), helper_key, code, extras=extras

@@ -23,8 +23,7 @@ class Attempts:
         # Publish at 1, 2, 4, 8, …: a mailbox may have lost the model, but must not be flooded.
         if self.missed_deadlines.bit_count() > 1:
             return False
-        # Sites of 0.3.0 train again for a new attempt, even if their update is already in the
-        # buffer and cannot count twice. So begin a new attempt only if necessary.
+        # A new attempt costs a training at each site whose update still travels.
         if is_buffer_empty or self.has_site_failed or self.missed_deadlines >= ASK_AGAIN:
             self.number += 1
         self.has_site_failed = False

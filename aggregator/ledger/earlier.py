@@ -10,6 +10,7 @@ from pathlib import Path
 from fluffle.aggregator.ledger.experiment_and_environment import read_environments
 from fluffle.aggregator.ledger.orphan_files import RECORDED
 from fluffle.aggregator.ledger.reader import LEDGER, LedgerReader
+from fluffle.aggregator.strategies.extras import is_built_in
 from fluffle.aggregator.strategies.methods.balanced.cache_space import CACHE_MB
 from fluffle.aggregator.strategies.methods.balanced.strategy import BalancedParameters
 from fluffle.aggregator.strategies.methods.paced import PacedKeys
@@ -176,6 +177,17 @@ def refuse_preview_noise(meta: Mapping[str, str]) -> None:
             "started it, and generated the noise in another way. To check only the run's record, "
             "run fluffle verify without --replay"
         )
+
+
+def lost_writes_note(meta: Mapping[str, str], experiment: Experiment) -> str:
+    """Returns the end of a failed replay's line, if the run may be sound all the same."""
+    is_early = meta.get("defaults_of", "0.3.0") == "0.3.0"  # 0.3.0 to 0.8.0 have stored this value
+    if not is_early or (is_built_in(experiment) and not experiment.aggregation.plateau_patience):
+        return ""
+    return (
+        ". Releases before 0.8.0 lost some changes of a strategy's state, which a replay keeps. If "
+        "one of them began this run, verify it without --replay"
+    )
 
 
 def with_split_rules(stage: ProvenanceStage) -> ProvenanceStage:

@@ -385,15 +385,6 @@ class LedgerReader:
             names[client] = state_name(names.get(client, ""), turn, base_version)
         return names
 
-    def last_workers(self) -> dict[str, str]:
-        """Returns the worker of each client's last update in a version or in the open buffer."""
-        # With MAX, SQLite takes the other columns from the row of the maximum.
-        rows = self.query(
-            "SELECT client, worker, MAX(rowid) FROM updates WHERE disposition != 'unused'"
-            " GROUP BY client"
-        )
-        return {client: worker for client, worker, _ in rows}
-
     def worker_stays(self) -> list[Stay]:
         """Returns the times in which pooled workers were present, the earliest first."""
         return read_stays(self._db)

@@ -15,7 +15,6 @@ from fluffle.aggregator.ledger.provenance import check_unchanged
 from fluffle.aggregator.ledger.resume_settings import difference_of, with_original_defaults
 from fluffle.aggregator.ledger.weights_store import StaleLeader
 from fluffle.aggregator.run_context import RunContext
-from fluffle.aggregator.strategies.earlier import KEEPS_WRITES
 from fluffle.base.command_lines import another_folder
 from fluffle.schemas import Experiment, UserError
 from fluffle.schemas.earlier import BEGUN, is_legacy_record
@@ -52,13 +51,11 @@ class RunEntry(Database):
         run_started: int,
         clock: str = "real",
         code: Path | None = None,
-        defaults_of: str = BEGUN["defaults_of"],
     ) -> bool:
         """Begin a run. If the folder already has a run, check that it has the same experiment and
         the same kind of clock.
 
         code: the folder of users' classes; by default the current folder.
-        defaults_of: as in ``RunContext``.
         Returns False if the run is finished and its limits, such as the number of versions, were
         not increased. Raises: UserError if the folder's run has another experiment, or if
         the folder has files that are newer than its ledger.
@@ -73,14 +70,12 @@ class RunEntry(Database):
                 self._check_same(stored, experiment, clock)
                 refuse_newer(self.folder, self.latest_version(), int(self.meta["epoch"]))
                 self._note_departures(set(stored.residents) - set(experiment.residents))
-            # Leave out empty keys, so that an earlier release that does not know these keys can
-            # read the run.
             self._set(experiment=experiment.model_dump_json(exclude_none=True))
             if stored is None:
                 self._set(clock=clock, run_id=run_id, run_started=run_started, epoch=0)
-                self._set(status="running", created_at=time.time(), **KEEPS_WRITES)
+                self._set(status="running", created_at=time.time())
                 repeated = repeated_defaults(self.folder)
-                self._set(**({"defaults_of": defaults_of} if repeated is None else repeated))
+                self._set(**(BEGUN if repeated is None else repeated))
                 if experiment.privacy is not None:
                     self._set(**new_secrets(experiment, clock, code))
             self._entered = self.meta["epoch"], self.meta["status"]

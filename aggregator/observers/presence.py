@@ -153,10 +153,8 @@ class Presence:
     def watch(self, takers: int | None, turns: int = 0) -> None:
         """Log once if no worker is connected, or if workers receive turns but send nothing.
 
-        A worker of an earlier release may be unable to read this release's messages. A worker that
-        cannot read messages reports the problem only in its own log. takers: the number of workers
-        that receive turns, according to the broker; None if unknown. turns: the number of open
-        turns.
+        takers: the number of workers that receive turns, according to the broker; None if unknown.
+        turns: the number of open turns.
         """
         self.takers = takers
         if self._lasts("nobody connected", takers == 0 and turns > 0):
@@ -168,8 +166,7 @@ class Presence:
         if self._lasts("nobody answers", bool(takers) and not self.last_heard):
             _log.warning(
                 "workers are connected, but no worker has answered for %d s. Building a large "
-                "model can take this long. If a worker's log says that it dropped or ignored "
-                "turns, install this release of Fluffle on its machine",
+                "model can take this long. Otherwise, read the workers' logs",
                 SILENT_S,
             )
 

@@ -27,8 +27,7 @@ from fluffle.aggregator.strategies.base import (
     Strategy,
     model_of,
 )
-from fluffle.aggregator.strategies.earlier import methods_before_0_3
-from fluffle.aggregator.strategies.extras import METHODS, Order, methods_of
+from fluffle.aggregator.strategies.extras import ASKING_METHODS, METHODS, Order, methods_of
 from fluffle.aggregator.strategies.lost_writes import StepWatch
 from fluffle.plugins import user_code
 from fluffle.plugins.attributes import AttributeWatch
@@ -51,11 +50,9 @@ _DERIVED = {
 }
 
 
-def custom_strategy(
-    experiment: Experiment, folder: Path, is_earlier: bool = False, drops_writes: bool = False
-) -> Strategy:
+def custom_strategy(experiment: Experiment, folder: Path, is_earlier: bool = False) -> Strategy:
     """Returns the user's strategy that the experiment names. The strategy comes from an installed
-    package, or from ``FILE.py:Class`` in the folder. The flags are those of ``CustomStrategy``.
+    package, or from ``FILE.py:Class`` in the folder. is_earlier: as in ``CustomStrategy``.
     """
     table = experiment.aggregation
     assert isinstance(table, CustomParameters)
@@ -63,9 +60,7 @@ def custom_strategy(
     if not inspect.isclass(made):
         raise UserError(f"The strategy {table.strategy} is not a class.")
     if issubclass(made, Parameters):
-        return CustomStrategy(
-            _made_by(made, table, experiment), is_earlier, drops_writes=drops_writes
-        )
+        return CustomStrategy(_made_by(made, table, experiment), is_earlier)
     called = f"{made.__name__} in {user_code.file_of(made).name}"
     missing = [verb for verb in ("init", "accept", "step") if not _defines(made, verb)]
     if missing:
@@ -80,7 +75,7 @@ def custom_strategy(
             f"{called} must set sends = 'delta' or sends = 'weights'. For only the trained "
             "tensors, set sends = 'changes'."
         )
-    return CustomStrategy(strategy, is_earlier, experiment.experiment.seed, drops_writes)
+    return CustomStrategy(strategy, is_earlier, experiment.experiment.seed)
 
 
 def _made_by(kind: type[Parameters], table: CustomParameters, experiment: Experiment) -> Strategy:
@@ -111,21 +106,15 @@ class CustomStrategy:
     if the user's strategy has it.
     """
 
-    def __init__(
-        self,
-        strategy: Strategy,
-        is_earlier: bool = False,
-        seed: int = 0,
-        drops_writes: bool = False,
-    ) -> None:
-        """is_earlier, drops_writes: whether a release before 0.3.0 or before 0.8.0 began the run,
-        whose rules then apply.
+    def __init__(self, strategy: Strategy, is_earlier: bool = False, seed: int = 0) -> None:
+        """is_earlier: whether a release before 0.3.0 began the run. Other optional methods than
+        ``ASKING_METHODS`` were then the user's own.
         """
         self.strategy = strategy
         self._file = user_code.file_of(type(strategy)).name
         self._sees_all = str(strategy.sends) != "changes"
         self._growth = non_trainable.GrowthWatch(f"{type(strategy).__name__} in {self._file}")
-        self._writes = StepWatch(self._name_of("step"), drops_writes)
+        self._writes = StepWatch(self._name_of("step"))
         self.attributes = AttributeWatch(strategy)
         # An argument with a default is the user's own.
         asked = inspect.signature(strategy.init).parameters.get("seed")
@@ -136,8 +125,8 @@ class CustomStrategy:
         methods = methods_of(strategy)
         is_asking = isinstance(asks, str) and asks in get_args(Asks)
         if is_earlier:
-            methods = methods_before_0_3(methods, is_asking)
-            is_asking = bool(methods)
+            is_asking = is_asking and {*ASKING_METHODS} <= {*methods}
+            methods = [*ASKING_METHODS] if is_asking else []
         if is_asking:
             self.asks = asks
         for name in methods:

@@ -42,6 +42,8 @@ from fluffle.schemas.weights.extras import extras_in
 #: The optional methods, each with its number of arguments. The list is closed: a user's class may
 #: have any other name already, so a further method must be something that the user opts into.
 METHODS = {"broadcast": 1, "for_client": 2, "wants": 1, "evaluated_model": 1, "due_at": 1}
+#: The methods with which a strategy that has ``asks`` talks to its clients.
+ASKING_METHODS = ("broadcast", "wants")
 
 
 @dataclass(frozen=True)
@@ -72,6 +74,12 @@ def methods_of(strategy: object) -> list[str]:
     arguments is the user's own helper.
     """
     return [name for name, count in METHODS.items() if _takes(getattr(strategy, name, None), count)]
+
+
+def exchanges_extras(strategy: Strategy) -> bool:
+    """Returns the value of ``Plan.extras``. What a strategy's ``asks`` implies does not count."""
+    implied = ASKING_METHODS if hasattr(strategy, "asks") else ()
+    return bool({*methods_of(strategy)} - {"due_at", *implied})
 
 
 def _takes(method: Any, count: int) -> bool:

@@ -14,7 +14,6 @@ import numpy as np
 
 from fluffle.aggregator.strategies.arithmetic.state_operations import LASTING, ON_NEXT_VERSION
 from fluffle.aggregator.strategies.base import State
-from fluffle.aggregator.strategies.earlier import next_version_before_0_8
 from fluffle.base.logs import warn
 from fluffle.schemas import UserError
 
@@ -33,19 +32,13 @@ class _Call:
     entries: State
     #: The entries of the result.
     following: State
-    #: The keys that the result would have with other arrays in a new run.
-    left_behind: list[str]
 
 
 class StepWatch:
     """Calls a user's ``step``, and refuses a result that has lost an array."""
 
-    def __init__(self, step_name: str, drops_writes: bool) -> None:
-        """drops_writes: whether a release before 0.8.0 began the run. Such a run keeps the rules
-        with which a replay gives its versions, and gets warnings instead of errors.
-        """
+    def __init__(self, step_name: str) -> None:
         self._step_name = step_name
-        self._drops_writes = drops_writes
         #: Whether a step has copied arrays of ``cache/`` that ``next_version`` had kept anyway.
         self._copies_cache = False
         self._last: _Call | None = None
@@ -65,17 +58,17 @@ class StepWatch:
             self._last = None  # it would keep the buffer in memory
         return result
 
-    def _see_next_version(self, before: State, state: State, following: State) -> State:
-        made = next_version_before_0_8(before, following) if self._drops_writes else following
-        left_behind = [key for key, array in following.items() if made.get(key) is not array]
+    def _see_next_version(self, state: State, following: State) -> State:
         # Only a view shows whether the strategy has put an array back into the result.
-        made |= {key: array.view() for key, array in made.items() if _is_cached(key, array)}
-        self._last = _Call(state, dict(state), dict(made), left_behind)
+        made = following | {
+            key: array.view() for key, array in following.items() if _is_cached(key, array)
+        }
+        self._last = _Call(state, dict(state), dict(made))
         return made
 
     def _without_views(self, call: _Call, result: State) -> State:
         """Returns the result with the original arrays, which the ledger need not write again. Warns
-        if the strategy seems to forget arrays in the way that worked up to 0.7.0.
+        if the strategy seems to forget arrays by copying only the others.
         """
         kept = {key: a for key, a in call.following.items() if _is_cached(key, a)}
         untouched = [key for key, array in kept.items() if result.get(key) is array]
@@ -87,7 +80,7 @@ class StepWatch:
         if self._copies_cache and untouched:
             self._warn(
                 f"copies some arrays under cache/ into the next state, but not {untouched[0]}. "
-                "Since release 0.8.0, next_version keeps all of them. To forget the others, call "
+                "next_version keeps all of them. To forget the others, call "
                 "next_version(state, formula, keep_cache=False). Otherwise, remove the copying."
             )
         return result | {key: call.entries[key] for key in untouched}
@@ -108,12 +101,6 @@ class StepWatch:
                 )
 
     def _check_call(self, call: _Call, result: State, groups: set[str]) -> None:
-        for key in _missed(call, call.left_behind, result):
-            if not key.startswith("cache/") or "cache" not in groups:
-                self._warn(
-                    f"loses {key} in next_version, because a release before 0.8.0 began this run, "
-                    "and a run keeps its rules. In a new run, the array lasts."
-                )
         late = [key for key, array in call.state.items() if array is not call.entries.get(key)]
         for key in _missed(call, late, result):
             if key.startswith(("model/", *LASTING)):
@@ -129,9 +116,7 @@ class StepWatch:
                 )
 
     def _refuse(self, text: str) -> None:
-        if not self._drops_writes:
-            raise UserError(f"{self._step_name} {text}")
-        self._warn(text)
+        raise UserError(f"{self._step_name} {text}")
 
     def _warn(self, text: str) -> None:
         self.warn(f"{self._step_name} {text}")

@@ -26,7 +26,6 @@ def make_strategy(
     code: Path | None = None,
     is_earlier: bool = False,
     disk: Disk | None = None,
-    drops_writes: bool = False,
 ) -> Strategy:
     """Returns the strategy that the experiment's table ``[aggregation]`` describes. With
     ``[secure_aggregation]``, the strategy can add masked updates.
@@ -34,25 +33,24 @@ def make_strategy(
     code: the folder of users' files. Default: the current folder.
     is_earlier: whether a release before 0.3.0 began the run.
     disk: where balanced keeps large deltas. Default: in memory.
-    drops_writes: whether a release before 0.8.0 began the run.
     Raises: UserError if the strategy cannot be loaded, or does not work with the rest of the
     experiment.
     """
     table = experiment.aggregation
     if isinstance(table, CustomParameters):
-        strategy = custom_strategy(experiment, code or Path(), is_earlier, drops_writes)
+        strategy = custom_strategy(experiment, code or Path(), is_earlier)
     else:
         assert isinstance(table, Parameters)
         strategy = table.make(experiment)
         if isinstance(strategy, Balanced):
             strategy = replace(strategy, disk=disk)
         if methods_of(strategy) and not is_built_in(experiment):
-            strategy = CustomStrategy(strategy, is_earlier, drops_writes=drops_writes)
+            strategy = CustomStrategy(strategy, is_earlier)
     check_fits(strategy, experiment)
     if table.plateau_patience is not None:
         best_by = experiment.experiment.best_by
         patience, factor = table.plateau_patience, table.plateau_factor
-        strategy = Plateau(strategy, patience, factor, best_by, drops_writes)
+        strategy = Plateau(strategy, patience, factor, best_by)
     if table.deterministic and listener_of(strategy) is not None:
         raise UserError(
             "A strategy that uses evaluations does not work with aggregation.deterministic, "

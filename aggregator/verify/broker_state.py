@@ -27,7 +27,7 @@ def broker_mismatches(ledger: LedgerReader, view: FederationView) -> Iterator[st
     durable before it is published, so the snapshot must have every version that the view has.
     """
     model = _model_of_this_run(ledger, view)
-    if model is None or model.plan.assessed_by is not None:  # it has another version's weights
+    if model is None:
         return
     latest = ledger.latest_version()
     meta = ledger.meta
@@ -95,9 +95,7 @@ def broker_facts(ledger: LedgerReader, view: FederationView) -> Iterator[str]:
     read.
     """
     model = _model_of_this_run(ledger, view)
-    if model is not None and model.plan.assessed_by is not None:
-        yield "the newest model on the broker asks for an assessment, and was not compared"
-    elif model is not None:
+    if model is not None:
         in_parts = _is_in_parts(view)
         known = model.tensors or in_parts
         what = f"version {model.version}" if known else "a request for the weights of version 0"

@@ -23,7 +23,7 @@ from fluffle.aggregator.coordinator.admission import restore_update
 from fluffle.aggregator.coordinator.client_selector import client_order
 from fluffle.aggregator.coordinator.lora_ranks import pad_to_full_rank
 from fluffle.aggregator.disk_space import Disk
-from fluffle.aggregator.ledger.earlier import refuse_two_rules
+from fluffle.aggregator.ledger.earlier import lost_writes_note, refuse_two_rules
 from fluffle.aggregator.ledger.experiment_and_environment import numeric_platform
 from fluffle.aggregator.ledger.facts.epsilon import noise_of
 from fluffle.aggregator.ledger.provenance import CODE, changed_file, stages_of
@@ -39,7 +39,6 @@ from fluffle.aggregator.strategies.base import (
     update_spec,
     with_evaluations,
 )
-from fluffle.aggregator.strategies.earlier import drops_writes
 from fluffle.aggregator.strategies.extras import is_built_in, step_at, takes_any_extras, with_extras
 from fluffle.aggregator.strategies.methods.balanced.strategy import without_sites
 from fluffle.aggregator.strategies.registry import make_strategy, with_privacy
@@ -121,14 +120,11 @@ def replay(ledger: LedgerReader) -> ReplayResult:
     disk = Disk(Path(tempfile.gettempdir()))
     try:
         with imported_from(code.absolute(), files_of([experiment.aggregation.strategy], code)):
-            meta = ledger.meta
-            strategy = make_strategy(
-                experiment, code, is_legacy_record(meta), disk, drops_writes(meta)
-            )
+            strategy = make_strategy(experiment, code, is_legacy_record(ledger.meta), disk)
             strategy = with_privacy(strategy, experiment, *noise_of(ledger.meta, again=True))
             _replay(ledger, experiment, strategy, done)
     except ReplayMismatch as wrong:
-        done.problem = str(wrong)
+        done.problem = str(wrong) + lost_writes_note(ledger.meta, experiment)
     return done
 
 

@@ -44,10 +44,8 @@ def send_to_sites(url: str, federation: str, *letters: Letter) -> None:
             office.append(office.names.to_sites, envelope)
 
 
-def store_for_sites(url: str, federation: str, message: Envelope) -> dict[str, int | str] | None:
-    """Store a message of any size. Returns the place at which ``Letterbox.fetch`` finds it; None if
-    the broker lacks the stream, and only its operators may declare it.
-    """
+def store_for_sites(url: str, federation: str, message: Envelope) -> dict[str, int | str]:
+    """Store a message of any size. Returns the place at which ``Letterbox.fetch`` finds it."""
     with _office(url, federation) as office:
         return office.store(message)
 
@@ -121,7 +119,7 @@ class _Office:
             self.names.assign, stream.key, bytes(envelope.body), sent_as, mandatory=True
         )
 
-    def store(self, message: Envelope) -> dict[str, int | str] | None:
+    def store(self, message: Envelope) -> dict[str, int | str]:
         """See ``store_for_sites``."""
         stream = self.names.request_parts
 
@@ -134,7 +132,10 @@ class _Office:
         try:
             self.append(stream, parts.begin())
         except UnroutableError:
-            return None
+            raise AccessRefused(
+                f"RabbitMQ lacks the stream {stream.name}, and this user may not declare it. Let "
+                "the broker's operators import the output of `fluffle broker definitions` again"
+            ) from None
         # Without an ack, this reader gets none of the parts that follow.
         self._channel.basic_qos(prefetch_count=1)
         for method, properties, _ in self._channel.consume(

@@ -1,7 +1,7 @@
 """``Letterbox`` over RabbitMQ: a site reads one stream of letters, and writes into another.
 
 A site works without letters. So nothing here ends the site, even if the streams do not exist, or
-if the site's user was made by a release without letters.
+if the site's user may not use them.
 """
 
 from __future__ import annotations

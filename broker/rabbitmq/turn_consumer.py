@@ -29,6 +29,8 @@ class TurnConsumer(Consumer):
         self._qos = 0
         self._occupying: set[Receipt] = set()
         self._is_paused = False
+        #: Stands for the present rest, if there is one.
+        self._rest: object | None = None
 
     def pause(self, is_paused: bool) -> None:
         """As ``WorkerPort.pause_turns``. Any thread may call this method."""
@@ -39,10 +41,41 @@ class TurnConsumer(Consumer):
         if isinstance(delivery.receipt, Receipt):
             self.link.call(partial(self._release, delivery.receipt))
 
+    def rest(self, seconds: float) -> None:
+        """Take no turns for this time, or until ``wake``. Any thread may call this method."""
+        self.link.call(partial(self._begin_rest, seconds))
+
+    def wake(self) -> None:
+        """End a rest. Only for the I/O thread."""
+        self._end_rest(self._rest)
+
+    def give_back(self, delivery: Delivery) -> None:
+        """Return a turn to the queue. The caller holds the lock ``changed``."""
+        if isinstance(delivery.receipt, Receipt) and self.holds(delivery):
+            self._in_hand.discard(delivery.receipt)
+            self.link.call(partial(self._requeue, delivery.receipt))
+
+    def _requeue(self, receipt: Receipt) -> None:
+        self._release(receipt)
+        if receipt.channel.is_open:
+            receipt.channel.basic_reject(receipt.tag, requeue=True)
+
+    def _begin_rest(self, seconds: float) -> None:
+        self._rest = object()
+        self.link.later(seconds, partial(self._end_rest, self._rest))
+        self._renew_subscriptions()
+
+    def _end_rest(self, rest: object | None) -> None:
+        if rest is not None and rest is self._rest:
+            self._rest = None
+            self._renew_subscriptions()
+
     def _pause(self, is_paused: bool) -> None:
-        if is_paused == self._is_paused:
-            return
-        self._is_paused = is_paused
+        if is_paused != self._is_paused:
+            self._is_paused = is_paused
+            self._renew_subscriptions()
+
+    def _renew_subscriptions(self) -> None:
         while self._subscriptions and (channel := self.open_channel):
             channel.basic_cancel(self._subscriptions.popitem()[0], callback=lambda _frame: None)
         self._add_subscription(self._slots - len(self._occupying))
@@ -82,7 +115,8 @@ class TurnConsumer(Consumer):
         super()._settle(receipt, accepted)
 
     def _add_subscription(self, prefetch: int) -> None:
-        if prefetch > 0 and not self._is_paused and (channel := self.open_channel):
+        takes_turns = not self._is_paused and self._rest is None
+        if prefetch > 0 and takes_turns and (channel := self.open_channel):
             if prefetch != self._qos:
                 channel.basic_qos(prefetch_count=prefetch)
                 self._qos = prefetch

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import dataclasses
+import logging
 import random
 import socket
 import struct
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 
 from pika.channel import Channel
@@ -31,9 +33,14 @@ from fluffle.broker.rabbitmq.transfers.parts_download import Download
 from fluffle.broker.rabbitmq.transfers.update_sender import Upload
 from fluffle.broker.rabbitmq.turn_consumer import TurnConsumer
 from fluffle.broker.topology import Queue
-from fluffle.broker.transport import Delivery, Envelope
+from fluffle.broker.transport import DISMISSAL, Delivery, Envelope, refusal_of
+from fluffle.schemas import Assignment, DecodeError
 from fluffle.schemas.messages import ClientUpdate, model_order
+from fluffle.schemas.wire.headers import PASSED
+from fluffle.schemas.wire.protocol import REFUSES_PROTOCOL, Mismatch
 from fluffle.schemas.wire.transfer_progress import TransferProgress
+
+_log = logging.getLogger(__name__)
 
 #: The number of Linux's socket option for the speed limit, for which Python has no name.
 SO_MAX_PACING_RATE = 47
@@ -48,6 +55,9 @@ _BIND_AGAIN_S = 5.0
 _DEAF_S = 10.0
 #: The longest time to which ``_DEAF_S`` grows, in seconds.
 _MAX_DEAF_S = 3600.0
+#: After a turn of another protocol, a worker takes none for so many seconds, unless a model of its
+#: own protocol arrives. It cannot wait for this alone, because a new run begins with a turn.
+_REST_S = 30.0
 
 
 class RabbitMQWorkerPort(Port):
@@ -71,6 +81,8 @@ class RabbitMQWorkerPort(Port):
         self._checked_bytes = 0
         #: The mailbox is considered broken after this time, in seconds.
         self._patience_s = _DEAF_S
+        self._logged_mismatch: tuple[Mismatch, int] | None = None
+        self._refusal: Envelope | None = None
         find = partial(Channel.exchange_declare, exchange=self._topology.submit, passive=True)
         self._publisher = Publisher(self._publishing, find, self.user, self._check)
         self._models = ModelReceiver(self._consuming, self._topology.model_parts.name, self.emit)
@@ -83,7 +95,7 @@ class RabbitMQWorkerPort(Port):
             lambda channel: self._topology.latest_model.name,
             1,
             arguments={"x-stream-offset": "last"},
-            on_message=self._models.offer,
+            on_message=self._got_model,
         )
         # The mailbox is bound before the store is read, so any model is in one of them.
         self._mail = Consumer(
@@ -218,10 +230,35 @@ class RabbitMQWorkerPort(Port):
 
     def _next(self) -> Delivery | None:
         self._check()
-        turn = self._assignments.take()
-        if turn is not None:
-            self._expect_model(turn.envelope)
-        return turn
+        while (turn := self._assignments.take()) is not None:
+            if turn.envelope.type == DISMISSAL.type:
+                self.ack(turn)
+            elif turn.envelope.mismatch and (event := refusal_of(turn.envelope, self._worker_id)):
+                self._log_mismatch(turn.envelope.mismatch, logging.WARNING)
+                if event != self._refusal:  # once for each leader
+                    self._refusal = event
+                    self.emit(event)
+                self._leave_to_others(turn)
+            else:
+                self._expect_model(turn.envelope)
+                return turn
+        return None
+
+    def _leave_to_others(self, turn: Delivery) -> None:
+        """Hand on a turn of another protocol, and take none for a while."""
+        self._assignments.rest(_REST_S)
+        assignment = None
+        with suppress(DecodeError):
+            assignment = turn.envelope.message()
+        # The broker drops a turn that returns too often, but a leader sends a passed one afresh.
+        # Up to 0.9.0, it does so only for a training.
+        if isinstance(assignment, Assignment) and assignment.kind == "train":
+            headers = {PASSED: 1, REFUSES_PROTOCOL: 1}
+            passed = Envelope.of(assignment.passed_by(self._worker_id), headers)
+            self._publisher.post(self._topology.updates.route, [passed], None)
+            self.ack(turn)
+        else:
+            self._assignments.give_back(turn)
 
     def _expect_model(self, turn: Envelope) -> None:
         """If the model for this turn has not arrived yet, note that this worker waits for it. A
@@ -267,8 +304,26 @@ class RabbitMQWorkerPort(Port):
         with self._changed:
             self._models.resume_download()
 
-    def _got_mail(self, envelope: Envelope) -> None:
+    def _got_model(self, envelope: Envelope) -> None:
         self._models.offer(envelope)
+        if envelope is not self._models.announced.envelope:
+            return
+        if envelope.mismatch is None:
+            self._logged_mismatch = None
+            self._assignments.wake()
+        elif (model := envelope.model()) and model.final:  # the run may have ended long ago
+            self._log_mismatch(envelope.mismatch, logging.INFO)
+        else:
+            self._log_mismatch(envelope.mismatch, logging.WARNING)
+
+    def _log_mismatch(self, mismatch: Mismatch, level: int) -> None:
+        if self._logged_mismatch not in ((mismatch, level), (mismatch, logging.WARNING)):
+            self._logged_mismatch = mismatch, level
+            line = mismatch.line(self._worker_id, "the last aggregator")
+            _log.log(level, "%s. Until then, %s waits", line, self._worker_id)
+
+    def _got_mail(self, envelope: Envelope) -> None:
+        self._got_model(envelope)
         self._late.close()
 
     def _declare_mailbox(self, channel: Channel) -> str:

@@ -51,6 +51,8 @@ def check_consistent(experiment: Settings, *, stored: bool) -> None:
         raise NoEffect("aggregation.averages", "with transfer.bits" if experiment.bits else why)
     if experiment.participation.stop_stale and experiment.stops_beyond is None:
         raise NoEffect("participation.stop_stale", "without aggregation.max_staleness")
+    if experiment.transfer and experiment.transfer.whole_models is not None:
+        raise NoEffect("transfer.whole_models", "because large models always travel in parts")
     if len(experiment.update_steps) > MAX_STEPS:
         raise ValueError(f"with transfer.bits, [[update]] can have {MAX_STEPS - 1} steps at most")
     check_decisions(experiment)

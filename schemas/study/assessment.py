@@ -1,14 +1,10 @@
-"""A site's result for the chosen version of a finished run.
-
-The organiser asks with a model whose plan has ``assessed_by``, because weights may be too large for
-a letter. Each of these sites answers with this letter.
-"""
+"""A site's result for the chosen version of a finished run."""
 
 from __future__ import annotations
 
-from typing import Any, ClassVar
+from typing import ClassVar
 
-from pydantic import Field, SerializerFunctionWrapHandler, field_serializer
+from pydantic import Field
 
 from fluffle.schemas.study.letters import Letter
 from fluffle.schemas.wire.auc_bins import AucBins
@@ -30,12 +26,6 @@ MISSED = "_missed"
 FALSE_FINDINGS = "_false_findings"
 #: After the same name: whether the model has marked anything. Only a single scan has this metric.
 PREDICTED = "_predicted"
-#: An organiser of 0.6.0 refuses findings with any other field.
-_FIELDS_OF_0_6 = {
-    *("metrics", "why_no_metrics", "examples", "validates", "is_whole", "patients", "has_groups"),
-    *("errors", "why_no_errors", "has_scores", "outcomes", "why_no_outcomes"),
-    *("bins", "why_no_bins"),
-}
 
 
 class StandardError(Strict):
@@ -84,16 +74,11 @@ class Findings(Strict):
 
 
 class Assessment(Letter):
-    """A site's answer."""
+    """Findings as stored audit logs and the disclosure report have them."""
 
     kind: ClassVar[str] = "assessment"
 
     run_id: Name
     version: Count
-    #: The request's ``run_started``, which is new for each request.
     request: Count
     findings: Findings
-
-    @field_serializer("findings", mode="wrap")
-    def _as_in_0_6(self, findings: Findings, dump: SerializerFunctionWrapHandler) -> dict[str, Any]:
-        return {name: value for name, value in dump(findings).items() if name in _FIELDS_OF_0_6}

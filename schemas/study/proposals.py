@@ -38,7 +38,7 @@ MAX_REASON = 200
 #: A site tells the organiser about this many studies, the newest ones.
 MAX_TOLD = 500
 MAX_USES = 2**54
-#: The keys of a proposal that travel as headers, because sites of 0.3.0 refuse unknown keys.
+#: The keys of a proposal that travel as headers.
 _AS_HEADERS = ("trainings", "evaluations", "seed")
 #: So do the packages, as JSON in pieces, because receivers take only few and short headers.
 _PACKAGES = "packages."
@@ -51,11 +51,11 @@ _FileName = Annotated[
     str, Field(pattern=r"^([A-Za-z0-9_]{1,64}/){0,8}[A-Za-z0-9_][A-Za-z0-9_-]{0,63}\.py$")
 ]
 State = Literal["waiting", "approved", "rejected", "withdrawn"]
-#: How the reason begins with which a site of any release declines a run after a withdrawal.
+#: How the reason begins with which a site declines a run after a withdrawal.
 WITHDRAWN = "the site has withdrawn "
 REJECTED = "the site has rejected "
 USED_UP = "the site has approved "
-#: Sites before 0.7.0 send neither of these two. The second means the limit of ``dp_sgd.trainings``.
+#: The second of these reasons means the limit of ``dp_sgd.trainings``.
 BUDGET_SPENT = "the site's privacy budget covers no further update"
 TRAININGS_DONE = "the site has done the trainings that this run has planned"
 ONLY_VALIDATES = "the site only validates. After the run, fluffle study table asks for its result"
@@ -121,10 +121,10 @@ class Study(Strict):
     files: dict[_FileName, str] = Field(max_length=MAX_FILES)
     #: The result of ``site_settings``.
     settings: dict[str, str] = Field(max_length=500)
-    #: The result of ``promises_of``. Sites of 0.3.0 do not see them.
+    #: The result of ``promises_of``.
     promises: dict[str, str] = Field(default_factory=dict, max_length=32)
     #: The keys in which runs may differ, as in ``single_terms``. These values replace those of the
-    #: settings and promises. Sites before 0.6.0 cannot read a study that has some.
+    #: settings and promises.
     varies: dict[str, Variation] = Field(default_factory=dict, max_length=64)
 
     @model_validator(mode="after")
@@ -148,7 +148,7 @@ class Study(Strict):
 
     @property
     def earlier_sha256(self) -> str:
-        """The hash that sites of 0.3.0 give this study."""
+        """The hash of this study in approvals that 0.3.0 has stored."""
         return self.model_copy(update={"promises": {}}).sha256
 
     @property
@@ -236,12 +236,12 @@ class Proposal(Letter):
     sites: tuple[Resident, ...] = Field(max_length=500)
     #: Seconds since 1970. A proposal that is sent again is a new letter, which sites answer again.
     sent_at: float = Field(ge=0, lt=1e11)
-    #: For how many trainings the organiser asks. Organisers with 0.3.0 do not say it.
+    #: For how many trainings the organiser asks.
     #: 0: these sites only validate.
     trainings: int | None = Field(None, ge=0, le=MAX_USES)
-    #: For how many evaluations it asks. Organisers before 0.6.0 do not say it.
+    #: For how many evaluations it asks.
     evaluations: int | None = Field(None, ge=1, le=MAX_USES)
-    #: The task's ``self.seed`` in all runs of the study. Organisers with 0.3.0 do not say it.
+    #: The task's ``self.seed`` in all runs of the study.
     seed: int | None = Field(None, ge=0, lt=2**32)
     #: What the task needs, as lines of a requirements.txt. They only inform the site's people.
     packages: tuple[str, ...] = ()

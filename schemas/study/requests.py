@@ -23,6 +23,7 @@ from fluffle.schemas.study.letters import Letter
 from fluffle.schemas.study.patient_table import NEEDS_APPROVAL
 from fluffle.schemas.study.proposals import Refusal, Sha256
 from fluffle.schemas.wire.field_types import Count, Name, Text
+from fluffle.schemas.wire.protocol import PROTOCOL, UNNUMBERED
 from fluffle.schemas.wire.refusal_codes import RefusalCode
 from fluffle.schemas.wire.task_headers import RunTask
 
@@ -31,8 +32,8 @@ ASSESSMENT = "assessment"
 PATIENTS = "patient-table"
 #: A site repeats its ``Progress`` after so many seconds.
 PROGRESS_EVERY_S = 15.0
-#: How the id of a ``StatisticsRequest`` begins that is only for sites up to release 0.6.0.
-FOR_EARLIER_SITES = "earlier:"
+#: Stored answers may have this refusal.
+NEEDS_UPGRADE = "the site needs Fluffle 0.7.0 or newer for this"
 #: Two refusals to validate a model.
 HAS_TRAINED = "the site has trained in this run"
 NOT_WHOLE = (
@@ -44,7 +45,7 @@ NOT_WHOLE = (
 def is_on_purpose(refusal: str) -> bool:
     """Returns whether a site's policy or its people have decided against an answer.
 
-    refusal: a result of ``with_code``, or the bare text of a site up to release 0.7.0.
+    refusal: a result of ``with_code``.
     """
     for code in RefusalCode:
         if refusal.endswith(f" [{code}]"):
@@ -80,6 +81,10 @@ class Request(Letter):
     version: Count = 0
     model_sha256: str = Field("", max_length=64)
 
+    #: It travels at the end of the subject. A site up to 0.9.0 reads no header of the protocol, but
+    #: refuses a subject that it does not know, and says that it needs a newer release.
+    protocol: int = Field(PROTOCOL, exclude=True)
+
     sites: list[Name] = Field(default_factory=list)
     #: In seconds since 1970. It tells the repetitions of a request apart.
     sent_at: FiniteFloat = 0.0
@@ -90,6 +95,7 @@ class Request(Letter):
     def id(self) -> str:
         """The same for all requests that ask the same, whomever and whenever they ask."""
         content = self.model_dump(exclude={"sites", "sent_at", "parts"}, exclude_defaults=True)
+        content["subject"] = self._sent_subject()
         return hashlib.sha256(json.dumps(content, sort_keys=True).encode()).hexdigest()
 
     def plan_with_task(self) -> Plan:
@@ -97,7 +103,16 @@ class Request(Letter):
         return self.plan.in_run(RunTask.of(self.run_id, self.task))
 
     def _json(self) -> str:
-        return json.dumps(self.model_dump())  # pydantic would write a plan's infinity as null
+        # pydantic would write a plan's infinity as null.
+        return json.dumps(self.model_dump() | {"subject": self._sent_subject()})
+
+    def _sent_subject(self) -> str:
+        return self.subject if self.protocol == UNNUMBERED else f"{self.subject}:{self.protocol}"
+
+    def _with_headers(self, headers: Mapping[str, int | str]) -> Self:
+        sent = re.fullmatch(r"(.+):([2-9]|[1-9]\d{1,8})", self.subject)
+        subject, protocol = (sent[1], int(sent[2])) if sent else (self.subject, UNNUMBERED)
+        return self.model_copy(update={"subject": subject, "protocol": protocol})
 
 
 class Reply(Letter):
@@ -128,7 +143,7 @@ class Answer(Reply):
     refusal: Text = ""
     #: Whether the site could load the task, even if it refuses.
     has_task: bool = False
-    #: What the refusal means. Organisers up to 0.7.0 refuse unknown fields, so it is a header.
+    #: What the refusal means. It travels in a header.
     code: RefusalCode | None = Field(None, strict=False)
 
     def headers(self) -> dict[str, int | str]:

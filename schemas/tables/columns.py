@@ -66,7 +66,7 @@ class DeclaredColumn(PlanTable):
     grid: _Word | None = None
     #: For files: monai says that the task loads them, and those on their grid, with MONAI's
     #: LoadImage. A file that it would fail on or misread then counts as wrong. Default: such a file
-    #: is used, with a warning. Sites need Fluffle 0.7.0 for this key.
+    #: is used, with a warning.
     reader: Literal["monai"] | None = None
 
     @model_validator(mode="after")

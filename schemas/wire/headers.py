@@ -1,9 +1,8 @@
 """The headers that add to the body of a run's message.
 
-Every release refuses unknown fields in a body, and ignores unknown headers. So what an earlier
-release may skip travels here. A header has at most 512 characters. ``task_headers``,
-``verdict_headers``, ``protection`` and ``refusal_codes`` write further headers. ``decoded_headers``
-has types for receivers.
+A receiver refuses unknown fields in a body, and ignores unknown headers. A header has at most 512
+characters. ``task_headers``, ``verdict_headers``, ``protection`` and ``refusal_codes`` write
+further headers. ``decoded_headers`` has types for receivers.
 """
 
 from __future__ import annotations
@@ -17,8 +16,6 @@ from fluffle.schemas.wire.field_types import Strict
 
 #: The largest allowed staleness, if there is a limit.
 MAX_STALENESS = "max_staleness"
-#: The aggregator takes the metrics of sites.
-TAKES_SITE_METRICS = "takes_site_metrics"
 #: The version with which a restarted aggregator began. Newer ones of its predecessors are lost.
 RESUMED_FROM = "resumed_from"
 #: This last version will come again, with ``BEST_VERSION``.
@@ -41,6 +38,8 @@ COPY = "copy"
 MAX_DELIVERIES = "max_deliveries"
 #: The ``worker_key``s of those that may train the turn. The others pass.
 ONLY_FOR = "only_for"
+#: Its value if every worker of this protocol may.
+EVERYBODY = "*"
 
 # ---- of a failure
 
@@ -57,8 +56,6 @@ FACTS = "facts"
 RATIONED = "rationed"
 #: The evaluations that the site has approved are used up.
 NO_EVALUATIONS = "no_evaluations"
-#: The worker would have set the fact ``lost_state``. Workers before 0.7.0 do not know this fact.
-CHECKS_STATE = "checks_state"
 
 # ---- of an evaluation
 
@@ -81,8 +78,6 @@ CRASHED = "crashed"
 EXAMPLES = "examples"
 #: With "training": its ``StallReport``.
 STILL = "still"
-#: With "joined": the site checks the run's task.
-CHECKS_TASK = "checks_task"
 #: With "joined": the newest version after ``RESUMED_FROM`` that the site had received. The site's
 #: answers repeat it, because an event may be lost.
 LOST_VERSION = "lost_version"

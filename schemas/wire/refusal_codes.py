@@ -31,5 +31,5 @@ class RefusalCode(StrEnum):
 
     @classmethod
     def of(cls, headers: Mapping[str, int | str]) -> RefusalCode | None:
-        """Returns None for a site up to release 0.7.0, and for the code of a newer release."""
+        """Returns None if the headers have no valid code."""
         return next((code for code in cls if code == headers.get(_HEADER)), None)

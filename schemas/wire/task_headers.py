@@ -22,7 +22,7 @@ class RunTask:
     #: ``experiment.name``; "" if the aggregator does not tell it.
     experiment: str = ""
     #: The hash of the task's files (``plugins.task_hash``). "": the aggregator does not have these
-    #: files. None: the run requires no certain task, or its aggregator is of an earlier release.
+    #: files. None: the run requires no certain task.
     sha256: str | None = None
     #: The hash of the files as a study has them: with those that an installed package hides here.
     study_sha256: str = ""

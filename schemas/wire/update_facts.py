@@ -39,7 +39,7 @@ class UpdateOrigin(Strict):
 
 class Measurements(Strict):
     """What every update reports about its training. These fields are in the message's body, and
-    columns of the ledger. Earlier releases refuse further fields.
+    columns of the ledger.
     """
 
     examples: ExampleCount
@@ -55,9 +55,8 @@ class Measurements(Strict):
 class OptionalFacts(Strict):
     """What an update may report. Each field has the default None.
 
-    These facts travel in a header, which earlier releases ignore. The ledger stores them as JSON,
-    and ``Run.updates`` has a column for each. No version may depend on them, because workers of
-    earlier releases do not send them, and kept updates do not have them.
+    These facts travel in a header. The ledger stores them as JSON, and ``Run.updates`` has a column
+    for each. No version may depend on them, because kept updates do not have them.
     """
 
     #: How many epochs a simulated straggler has trained, if fewer than the plan asks for.
@@ -65,8 +64,7 @@ class OptionalFacts(Strict):
     #: The run's time when the update was accepted. The aggregator sets it, and only for a strategy
     #: whose methods have the argument ``now``. So this fact is always there when it is needed.
     arrived_s: NonNegative | None = None
-    #: The training began without the client's state. The aggregator sets "perhaps" for a worker
-    #: before 0.7.0, if another worker had made this state.
+    #: The training began without the client's state. Only stored runs have "perhaps".
     lost_state: Literal["certainly", "perhaps"] | None = None
     #: What DP-SGD has protected: all rows of a group together, or each row.
     privacy_unit: Literal["group", "row"] | None = None

@@ -17,7 +17,6 @@ from fluffle.broker.parts import NAME, OFFSET, PLACE, Parts, is_large, notice_of
 from fluffle.broker.rabbitmq.broker import RabbitMQBroker
 from fluffle.broker.rabbitmq.transfers.slow_downloads import POSITION
 from fluffle.broker.topology import Topology
-from fluffle.broker.transport import WHOLE
 from fluffle.schemas import Assignment, Experiment, Plan, tensors_sha256
 from fluffle.schemas.messages import model_order
 from fluffle.schemas.tables.secure_aggregation import SecurePlan
@@ -435,8 +434,11 @@ def test_parts_and_a_notice_that_are_sent_again_give_no_second_update(leader, fa
 
 
 @pytest.mark.slow
-def test_a_model_that_the_server_refuses_whole_travels_in_parts(fragile, federation, ports):
-    model = Envelope.of(version(1).content, {WHOLE: 1})
+def test_a_model_that_the_server_refuses_whole_travels_in_parts(
+    fragile, federation, ports, monkeypatch
+):
+    monkeypatch.setattr("fluffle.broker.parts.LARGE_BYTES", 2**24)  # above the server's limit
+    model = version(1)
     assert not is_large(model)
     broker = RabbitMQBroker(fragile.url, federation)
     ports.leader(broker).publish_model(model)

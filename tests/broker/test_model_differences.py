@@ -15,7 +15,6 @@ from fluffle.site.gate.gate import Gate
 from fluffle.site.service.service import SiteService
 from tests.broker.conftest import PATIENCE_S
 from tests.broker.far_worker import RUN, SIZE, TABLES, announce, answer, far, leader, running  # noqa: F401
-from tests.integration.releases import Process, checked_out
 
 pytestmark = pytest.mark.rabbitmq
 
@@ -126,18 +125,3 @@ def test_a_site_sends_its_own_change_and_keeps_the_exact_model(
     change = transforms.restore(PLAN.update, update.tensors, spec(exact))[W]
     assert np.count_nonzero(change != 1) < 10
     assert np.array_equal(np.load(tmp_path / "run/model.npz")["w"], exact[W])
-
-
-@pytest.mark.slow
-def test_a_site_of_0_5_0_says_why_it_cannot_take_part(leader, proxy, federation, tmp_path):
-    leader.publish_model(version(1))
-    words = ("worker", "--broker", proxy.url, "--federation", federation, "--client-id", "far")
-    task = ("--task", "plain.py:Plain", "--data", tmp_path)
-    site = Process(checked_out("701c6068", tmp_path), tmp_path, "site", *words, *task)
-    try:
-        event = leader.receive(6 * PATIENCE_S).envelope.message()
-    finally:
-        site.stop()
-    assert event.kind == "unable"
-    assert "quantise" in site.output
-    assert "same release" in event.reason

@@ -22,8 +22,9 @@ import pytest
 from fluffle.broker.admin.private_server import Node
 from fluffle.broker.rabbitmq.broker import RabbitMQBroker
 from fluffle.broker.topology import EVENTS, UPDATES, Topology
-from fluffle.schemas import DecodeError, GlobalModel, NewerSchema, decode, encode
+from fluffle.schemas import GlobalModel, decode, encode
 from fluffle.schemas.codec import MAX_MESSAGE_BYTES
+from fluffle.schemas.wire.protocol import HEADERS
 from tests.fuzz.hostile import Attacker, Hostile, RawProperties, said
 from tests.integration.processes import (
     PATIENCE_S,
@@ -218,8 +219,6 @@ def test_what_nobody_but_an_aggregator_may_send_to_workers_ends_none_of_them(
         channel = connection.channel()
         for number, one in enumerate(attacker.messages(MESSAGES // 2)):
             exchange, key = exchanges[number % len(exchanges)]
-            if key == names.assignments.key and is_newer(one):
-                continue  # who is too old for a turn leaves
             channel.basic_publish(exchange, key, one.body, dated(one, attacker.model))
     # Then the run goes on with the same processes
     wait_for_version(out, max(before, version(out)) + 10, aggregator, *team)
@@ -234,22 +233,13 @@ def test_what_nobody_but_an_aggregator_may_send_to_workers_ends_none_of_them(
     verified(start, out)
 
 
-def is_newer(one: Hostile) -> bool:
-    """Whether it says that it is of a newer release."""
-    try:
-        decode(one.body)
-    except DecodeError as error:
-        return isinstance(error, NewerSchema)
-    return False
-
-
 def dated(one: Hostile, model: GlobalModel) -> pika.BasicProperties:
     """As from just before the model: what says that it is newest displaces it until the next."""
     if isinstance(one.properties, RawProperties):
         return one.properties
     run = model.run
     order = {"run_started": run.run_started, "epoch": run.epoch, "version": model.version - 1}
-    headers = {**(one.properties.headers or {}), **order, "attempt": 0}
+    headers = {**(one.properties.headers or {}), **HEADERS, **order, "attempt": 0}
     return pika.BasicProperties(
         content_type=one.properties.content_type, type=one.properties.type, headers=headers
     )

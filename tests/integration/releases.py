@@ -17,7 +17,7 @@ from tests.integration.processes import PATIENCE_S
 ROOT = Path(__file__).parents[2]
 THIS = ROOT / "src"
 RELEASE_0_6 = "247bfdc6"
-RELEASE_0_7 = "9a5bdb99"
+RELEASE_0_9 = "89be8c91"
 
 
 def checked_out(commit: str, tmp_path: Path) -> Path:

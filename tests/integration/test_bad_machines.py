@@ -10,7 +10,7 @@ import pytest
 
 import fluffle as fl
 from tests.integration.processes import PATIENCE_S, wait_until
-from tests.integration.releases import RELEASE_0_7, THIS, Process, checked_out
+from tests.integration.releases import THIS, Process
 
 pytestmark = pytest.mark.slow
 
@@ -55,12 +55,8 @@ evaluation = {{every_updates = 0}}
 USUAL_ROUNDS = EXPERIMENT.replace(', deterministic = true, on_deadline = "extend"', "")
 
 
-@pytest.mark.parametrize(
-    "names",
-    [("good", "raises", "nan", "freezes"), ("good", "good-0.7", "raises", "raises-0.7")],
-    ids=["this release", "beside 0.7.0"],
-)
-def test_deterministic_rounds_with_states_keep_their_bytes(tmp_path, rabbitmq, federation, names):
+def test_deterministic_rounds_with_states_keep_their_bytes(tmp_path, rabbitmq, federation):
+    names = "good", "raises", "nan", "freezes"
     (tmp_path / "counting.py").write_text(TASK)
     (tmp_path / "rounds.toml").write_text(EXPERIMENT)
     # Only the leader can repeat the frozen worker's turn, because the broker waits for ever.
@@ -72,14 +68,12 @@ def test_deterministic_rounds_with_states_keep_their_bytes(tmp_path, rabbitmq, f
         stack.callback(leader.process.kill)
         workers = {}
         for name in names:
-            release = checked_out(RELEASE_0_7, tmp_path) if "0.7" in name else THIS
             own = ("--name", name, "--slots", 1, "--state", f"states-{name}")
-            workers[name] = Process(release, tmp_path, name, "worker", *own, *place)
+            workers[name] = Process(THIS, tmp_path, name, "worker", *own, *place)
             stack.callback(workers[name].process.kill)
         wait_until(lambda: len([*tmp_path.glob("*.trains")]) == len(names))
         wait_until(lambda: leader.output.count("joined") == len(names))
-        if "freezes" in workers:
-            workers["freezes"].process.send_signal(signal.SIGSTOP)
+        workers["freezes"].process.send_signal(signal.SIGSTOP)
         (tmp_path / "go").touch()
         assert leader.process.wait(PATIENCE_S) == 0, leader.output
     run = fl.load(tmp_path / "run")
@@ -91,8 +85,6 @@ def test_deterministic_rounds_with_states_keep_their_bytes(tmp_path, rabbitmq, f
     assert {*machines.index[machines.failures > 0]} == {n for n in names if n[0] in "rn"}
     assert "worker raises has failed with client" in leader.output
     assert "the disk is broken" in leader.output
-    if "good-0.7" in names:
-        assert machines.updates["good-0.7"] > 0
 
 
 def test_bad_gpus_that_come_first_cost_no_client(tmp_path, rabbitmq, federation):

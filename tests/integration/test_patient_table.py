@@ -10,9 +10,6 @@ import pytest
 import fluffle as fl
 from tests.cli import says
 from tests.heart import table_of, write_study
-from tests.integration.endings import ends
-from tests.integration.processes import wait_until
-from tests.integration.releases import RELEASE_0_6, Process, checked_out
 from tests.integration.site_actions import approve, sent
 from tests.integration.study_federation import wards as wards
 from tests.site.policies import write_policy
@@ -114,21 +111,3 @@ def test_each_policy_decides_and_the_answers_are_stored(wards):
     report = " ".join(says("site", "report", "c", study).split())
     assert "tables of all patients, without noise: 1 " in report
     assert "summaries of pulse, pain, u, v, ill" in report
-
-
-@pytest.mark.nightly
-@pytest.mark.rabbitmq
-def test_a_site_of_release_0_6_is_named_and_not_awaited(wards, tmp_path, request):
-    write_gaps()
-    text = Path("heart.toml").read_text().replace('validators = ["c"]', "")
-    Path("heart.toml").write_text(text.replace('["a", "b", "c"]', '["a"]'))
-    release, folder = checked_out(RELEASE_0_6, tmp_path), wards.site("a", policy="[evaluation]\n")
-    site = Process(release, tmp_path, "join", "site", "join", folder, "--stay")
-    request.addfinalizer(site.process.kill)
-    study = wards.propose("heart")
-    wait_until((folder / "studies" / study / "study.json").exists, site)
-    words = "site", "approve", folder, study, "--data", tmp_path / "tables/a.csv"
-    ends(Process(release, tmp_path, "approve", *words))
-    ends(wards.lead("heart", "out"))
-    told = ends(wards.start("study", "table", "out", *wards.place, "--wait=100000"))
-    assert "no table of patients. Not shown: “a”, because the site needs Fluffle 0.7.0" in told

@@ -1,4 +1,4 @@
-"""Statistics and assessments on a real broker, also between this release and earlier ones."""
+"""Statistics and assessments on a real broker."""
 
 import json
 import time
@@ -11,7 +11,6 @@ from fluffle.site import audit_log
 from tests.cli import says
 from tests.integration.endings import ends
 from tests.integration.processes import wait_until
-from tests.integration.releases import RELEASE_0_6, RELEASE_0_7, Process, checked_out
 from tests.integration.study_federation import wards as wards
 from tests.site.policies import write_policy
 
@@ -63,22 +62,24 @@ def cost():
     return len(logged("process")), sum("approved_at" in one for one in logged("sending"))
 
 
-def after_a_run(wards, at_site, at_centre):
+def after_a_run(wards):
     Path("new.py").write_text(TASK)
     np.savez("zero.npz", w=np.zeros(400_000, np.float32))
     folder = wards.site("lab-1", policy=POLICY)
     (folder / "data/top").write_text("5")
     study = wards.propose("new")
-    site = at_site("site", "join", folder, "--stay")
+    site = wards.start("site", "join", folder, "--stay")
     wait_until((folder / "studies" / study / "study.json").exists, site)
-    ends(at_site("site", "approve", folder, study, "--data", folder / "data", "--evaluations=99"))
-    ends(at_centre("aggregator", "new.toml", *wards.place, "--out=out", "--initial=zero.npz"))
+    ends(
+        wards.start("site", "approve", folder, study, "--data", folder / "data", "--evaluations=99")
+    )
+    ends(wards.start("aggregator", "new.toml", *wards.place, "--out=out", "--initial=zero.npz"))
     wait_until(lambda: "is over" in site.output, site)
     return site, study
 
 
-def table(wards, *more, start=None):
-    return (start or wards.start)("study", "table", "out", *wards.place, "--out=t.json", *more)
+def table(wards, *more):
+    return wards.start("study", "table", "out", *wards.place, "--out=t.json", *more)
 
 
 def loss(command, code=0):
@@ -88,7 +89,7 @@ def loss(command, code=0):
 
 @pytest.mark.nightly
 def test_a_site_computes_each_answer_once_and_no_run_notices(wards):
-    site, study = after_a_run(wards, wards.start, wards.start)
+    site, study = after_a_run(wards)
     # When the site fails, then the table is written, and incomplete also without a broker
     Path("fail").touch()
     assert loss(table(wards), code=1) is None
@@ -105,7 +106,6 @@ def test_a_site_computes_each_answer_once_and_no_run_notices(wards):
     site.kill()
     site.wait()
     assert loss(table(wards)) == 3
-    assert "assessment" not in says("verify", "out", *wards.place)
     # When the restarted site is asked again, then this costs nothing
     site = wards.start("site", "join", "lab-1", "--stay")
     again = ends(wards.start("statistics", "new.toml", *wards.place, "--json"))
@@ -135,7 +135,7 @@ def test_a_site_computes_each_answer_once_and_no_run_notices(wards):
 
 @pytest.mark.nightly
 def test_the_organiser_asks_again_when_a_site_is_killed_at_work(wards):
-    site, _ = after_a_run(wards, wards.start, wards.start)
+    site, _ = after_a_run(wards)
     Path("hold-evaluate").touch()
     asking = table(wards, "--wait=60")
     wait_until(lambda: "lab-1 is at work" in asking.output, asking)
@@ -148,7 +148,7 @@ def test_the_organiser_asks_again_when_a_site_is_killed_at_work(wards):
 
 @pytest.mark.nightly
 def test_a_round_waits_for_a_site_that_measures_another_model(wards):
-    site, _ = after_a_run(wards, wards.start, wards.start)
+    site, _ = after_a_run(wards)
     other = wards.site("lab-2", "../new.py:Ward")
     (other / "data/top").write_text("5")
     wards.start("site", "join", other)
@@ -168,36 +168,8 @@ def test_a_round_waits_for_a_site_that_measures_another_model(wards):
     assert "4 updates counted" in ends(lead)
 
 
-def check_either_side(wards, commit, older, tmp_path, request):
-    release = checked_out(commit, tmp_path)
-
-    def earlier(*words):
-        process = Process(release, tmp_path, "-".join(words[:2]), *words)
-        request.addfinalizer(process.process.kill)
-        return process
-
-    at_site, at_centre = (earlier, wards.start) if older == "site" else (wards.start, earlier)
-    after_a_run(wards, at_site, at_centre)
-    assert "all sites" in ends(at_centre("statistics", "new.toml", *wards.place))
-    assert loss(table(wards, start=at_centre)) == 3
-    told = [one["type"] for one in logged("sending") if not one["content"].get("refusal")]
-    counts = [told.count(kind) for kind in ("statistics", "assessment", "answer")]
-    assert counts == ([1, 1, 0] if commit == RELEASE_0_6 else [0, 0, 2])
-    # Only 0.6.0 needs a model that replaces the run's last one.
-    assert ("assessment" in says("verify", "out", *wards.place)) == (commit == RELEASE_0_6)
-
-
 @pytest.mark.slow
-def test_a_site_of_release_0_7_answers(wards, tmp_path, request):
-    check_either_side(wards, RELEASE_0_7, "site", tmp_path, request)
-
-
-@pytest.mark.nightly
-@pytest.mark.parametrize("older", ["site", "organiser"])
-def test_either_side_may_have_release_0_6(wards, older, tmp_path, request):
-    check_either_side(wards, RELEASE_0_6, older, tmp_path, request)
-
-
-@pytest.mark.nightly
-def test_an_organiser_of_release_0_7_gets_answers(wards, tmp_path, request):
-    check_either_side(wards, RELEASE_0_7, "organiser", tmp_path, request)
+def test_a_site_answers_for_statistics_and_for_a_table(wards):
+    after_a_run(wards)
+    assert "all sites" in ends(wards.start("statistics", "new.toml", *wards.place))
+    assert loss(table(wards)) == 3

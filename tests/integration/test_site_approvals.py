@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
@@ -17,14 +16,12 @@ from fluffle.site.policy.organiser_inputs import INPUTS
 from tests.browser import chromium
 from tests.cli import says
 from tests.integration.processes import Started, wait_until
-from tests.integration.releases import Process, checked_out
 from tests.integration.study_federation import Federation, refusals, status
 from tests.integration.study_federation import wards as wards
 from tests.site.policies import turn_off_sandbox, write_policy
 
 pytestmark = [pytest.mark.rabbitmq, pytest.mark.slow, pytest.mark.timeout(400)]
 
-RELEASE_0_3_0 = "5e5d2ac1"
 PRIVACY = ("--set", "privacy.clip_norm=1.0", "--set", "privacy.noise_multiplier=1.0")
 #: The task holds out rows by its seed.
 ROWS = """
@@ -246,26 +243,3 @@ def test_one_site_serves_two_runs_at_once(wards: Federation, by: str) -> None:
     for records, name in ((folder, "old"), (folder / "federations" / second.name, "new")):
         updates = logged(records, "sending", "client-update")
         assert [update["run_id"] for update in updates] == [status(f"out-{name}")["run_id"]] * 2
-
-
-def test_sites_and_aggregators_of_0_3_0_work_with_these(wards: Federation, tmp_path: Path) -> None:
-    release = checked_out(RELEASE_0_3_0, tmp_path)
-    both = ("--set", 'participation.residents=["lab-1", "lab-2"]')
-    _, site, study = approved(wards, "", *both)
-    theirs = wards.site("lab-2")
-    with ExitStack() as stack:
-
-        def earlier(*words: object) -> Any:
-            made = Process(release, tmp_path, str(words[0]), *words)
-            stack.callback(made.process.kill)
-            return made
-
-        old_site = earlier("site", "join", theirs, "--stay")
-        approve(theirs, study, old_site)
-        lead = wards.lead("new", "ours", *both)
-        wait_until(lambda: lead.process.poll() is not None, site, old_site)
-        words = ("new.toml", *wards.place, "--out", "theirs", "--initial", "zero.npz", *both)
-        old_lead = earlier("aggregator", *words)
-        wait_until(lambda: old_lead.process.poll() is not None, site, old_site)
-    for out in ("ours", "theirs"):
-        assert [one["counted"] for one in status(out)["sites"]] == [2, 2]

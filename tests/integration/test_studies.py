@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import json
-from contextlib import ExitStack
 from pathlib import Path
-from typing import Any
 
 import numpy as np
 import pytest
@@ -13,14 +11,11 @@ import pytest
 from fluffle.aggregator.ledger.view import open_ledger
 from fluffle.site import audit_log
 from tests.cli import says
-from tests.integration.processes import verified, wait_until
-from tests.integration.releases import Process, checked_out
+from tests.integration.processes import wait_until
 from tests.integration.study_federation import TASK, Federation, refusals, status
 from tests.integration.study_federation import wards as wards
 
 pytestmark = [pytest.mark.rabbitmq, pytest.mark.slow, pytest.mark.timeout(400)]
-
-RELEASE_0_2_0 = "3bd0e44"
 
 
 def answer_of(out: str) -> float:
@@ -123,41 +118,3 @@ def test_a_site_can_turn_proposals_off(wards: Federation) -> None:
     refused = {"lab-1": {"state": "refused", "reason": "the site takes no proposals"}}
     wait_until(lambda: wards.answers() == refused, site)
     assert not (folder / "studies").exists()
-
-
-def test_sites_and_aggregators_of_0_2_0_work_with_these(wards: Federation, tmp_path: Path) -> None:
-    # Given the earlier release, a site of each release, and a proposal on the broker
-    release = checked_out(RELEASE_0_2_0, tmp_path)
-    both = ("--set", 'participation.residents=["lab-1", "lab-2"]')
-    wards.propose("new", *both)
-    ours = wards.site("lab-1", "../old.py:Ward", "[evaluation]\n")
-    theirs = wards.site("lab-2", "../old.py:Ward")
-    with ExitStack() as stack:
-
-        def earlier(*words: object) -> Any:
-            made = Process(release, tmp_path, str(words[0]), *words)
-            stack.callback(made.process.kill)
-            return made
-
-        sites = (
-            wards.start("site", "join", ours, "--stay"),
-            earlier("site", "join", theirs, "--stay"),
-        )
-        # When an aggregator of each release leads a run
-        lead = wards.lead("old", "ours", *both)
-        wait_until(lambda: lead.process.poll() is not None, *sites)
-        assert lead.wait() == 0, lead.output
-        old_lead = earlier("aggregator", "old.toml", *wards.place, "--out", "theirs", *both)
-        wards.start("evaluator", *wards.place, "--task", "old.py:Ward")
-        wait_until(lambda: old_lead.process.poll() is not None, *sites)
-        assert old_lead.process.wait() == 0, old_lead.output
-    # Then both sites count in both runs
-    for out in ("ours", "theirs"):
-        assert [site["counted"] for site in status(out)["sites"]] == [2, 2]
-        assert set(status(out)["updates_rejected"]) <= {"too_stale", "finished"}
-        verified(wards.start, Path(out))
-    # And the centre learns which site checks no task and takes no proposals
-    assert "lab-2 has an earlier release" in lead.output
-    assert "lab-1 has an earlier release" not in lead.output
-    assert [answer["state"] for answer in wards.answers().values()] == ["waiting", "no answer"]
-    assert not (theirs / "studies").exists()

@@ -252,15 +252,12 @@ def test_a_strategy_that_loses_nothing_hears_nothing(here: Path, strategy: str) 
         assert run(here, strategy).status == "finished"
 
 
-@pytest.mark.parametrize("is_new", [True, False])
-def test_a_plateau_passes_evaluations_on_and_scales_a_step_in_place(
-    here: Path, is_new: bool
-) -> None:
+def test_a_plateau_passes_evaluations_on_and_scales_a_step_in_place(here: Path) -> None:
     table = {"strategy": "mine.py:Listens", "plateau_patience": 1, "plateau_factor": 0.5}
     experiment = fl.Experiment.model_validate({"aggregation": table})
-    strategy = make_strategy(experiment, here, drops_writes=not is_new)
+    strategy = make_strategy(experiment, here)
     state = strategy.init({"trainable/w": np.zeros(1)})
     state = with_evaluations(strategy, state, [(0, {"loss": 1.0}), (1, {"loss": 2.0})])
     state = strategy.step(state)
-    assert state.get("server/heard") == (1 if is_new else None)
-    assert state["model/trainable/w"] == (0.5 if is_new else 1)
+    assert state.get("server/heard") == 1
+    assert state["model/trainable/w"] == 0.5

@@ -1,6 +1,5 @@
 """A study's tables, from the sites' rows to the printed text."""
 
-import json
 from dataclasses import replace
 
 import numpy as np
@@ -10,7 +9,7 @@ from scipy import special
 from fluffle.organiser.study_table.columns_and_caption import rows_of, tables_of
 from fluffle.organiser.study_table.confidence_intervals import Estimate
 from fluffle.organiser.study_table.roc_and_calibration import BinnedScores
-from fluffle.schemas.study.assessment import Assessment, StandardError
+from fluffle.schemas.study.assessment import StandardError
 from fluffle.schemas.wire.auc_bins import AucBins
 from fluffle.tabular.formats import export_tables
 from tests.organiser.hospitals import (
@@ -90,13 +89,10 @@ def test_the_policy_decides_and_the_caption_names_its_key(tmp_path, keys):
     assert all(min(keys) in table.caption for table in (calibration, threshold))
 
 
-def test_the_letter_of_0_6_has_no_new_field_and_its_bins_give_marked_estimates(tmp_path):
+def test_the_bins_of_stored_findings_without_ratios_give_marked_estimates(tmp_path):
     scores, truth, whose = patients_of(np.random.default_rng(0), "large")
     findings = answer(Risks(scores, truth), whose, policy_with())
-    body = Assessment(run_id="r", version=1, request=1, findings=findings).body()
-    assert not {"ratios", "why_no_ratios"} & {*json.loads(body)["findings"]}
-    earlier = Assessment.model_validate_json(body).findings
-    assert earlier == findings.model_copy(update={"ratios": {}}) != findings
+    earlier = findings.model_copy(update={"ratios": {}})
     line = lines_of(study(tmp_path, [{"a": earlier}], "auc"))["a"]
     for name, value in figures_of(scores, truth).items():
         assert line[name] == pytest.approx(value, abs=0.02)

@@ -34,7 +34,7 @@ NOT_SAVED = {
     "Evaluations": "_events _log _next_timer _submit _trainings",
     "EvaluationSchedule": "_ended",
     "Leader": """call_at outcome presence _ahead _ask_again_at _asked _clock _experiment
-        _fetched_bytes _for_turns _hold_at_most _sends_whole_models _observers _participants _port
+        _fetched_bytes _for_turns _hold_at_most _releases _observers _participants _port
         _traces _states _client_names""",
     "Intake": "_asked _deliveries _knows_model _largest _normal _port _resumes _senders",
     "Ledger": """durable epoch folder store _beside _cache _closed _db _entered _every_updates

@@ -1,17 +1,13 @@
 """The seed decides the order of answers that arrive at the same virtual time."""
 
 import json
-import shutil
-import sqlite3
 from contextlib import closing
 
 import numpy as np
 import pytest
 
 import fluffle as fl
-from fluffle.aggregator.ledger.checksum import SEAL
-from fluffle.aggregator.ledger.reader import LEDGER, LedgerReader
-from fluffle.simulation.checkpoints import CHECKPOINT
+from fluffle.aggregator.ledger.reader import LedgerReader
 from tests.simulation.stopping import experiment, start
 
 CLIENTS = 10
@@ -80,25 +76,3 @@ def test_a_run_that_stops_among_ties_ends_like_any_other(here, upload, stop_stal
         assert start(given, here / "stopped", events=5).run() == "stopped"
     assert start(given, here / "stopped").run() == "finished"
     assert hashes(here / "stopped") == hashes(here / "whole")
-
-
-def test_an_earlier_releases_run_keeps_its_order_when_it_starts_again(tmp_path):
-    fl.run(**FEDASYNC, versions=CLIENTS, out=tmp_path)
-    assert first_arrivals(tmp_path) != sorted(first_arrivals(tmp_path))
-    (tmp_path / SEAL).unlink()
-    shutil.rmtree(tmp_path / CHECKPOINT)
-    with closing(sqlite3.connect(tmp_path / LEDGER)) as db, db:
-        db.execute("UPDATE meta SET value = '0.3.0' WHERE key = 'defaults_of'")
-    fl.run(**FEDASYNC, versions=2 * CLIENTS, out=tmp_path)
-    assert first_arrivals(tmp_path) == list(range(1, CLIENTS + 1))
-
-
-def test_an_earlier_releases_sweep_keeps_its_order_for_further_seeds(tmp_path):
-    settings = SETTINGS | {"versions": CLIENTS, "out": tmp_path}
-    fl.sweep({}, {"strategy": ["fedasync"]}, seeds=1, **settings)
-    plan = tmp_path / "sweep.json"
-    plan.write_text(json.dumps(json.loads(plan.read_text()) | {"defaults_of": "0.3.0"}))
-    for seeds in (2, 3):
-        fl.sweep({}, {"strategy": ["fedasync"]}, seeds=seeds, **settings)
-    orders = [first_arrivals(folder) for folder in sorted(tmp_path.glob("*seed=*"))]
-    assert [order == sorted(order) for order in orders] == [False, True, True]

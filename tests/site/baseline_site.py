@@ -12,7 +12,6 @@ import pytest
 from fluffle.broker import Envelope
 from fluffle.broker.embedded import EmbeddedBroker
 from fluffle.schemas import Experiment, GlobalModel, Plan, RunStamp
-from fluffle.schemas.wire.headers import TAKES_SITE_METRICS
 from fluffle.site.gate.gate import Gate
 from fluffle.site.service.service import SiteService
 from fluffle.worker.tasks import registry as tasks
@@ -86,7 +85,7 @@ def serve(site: Path, policy: dict[str, Any], task: str = "Risk") -> list[Envelo
         tensors = {"trainable/w": FEDERATED.copy()}
         final = version == VERSIONS
         model = GlobalModel(run=run, version=version, final=final, plan=plan, tensors=tensors)
-        leader.publish_model(Envelope.of(model, {TAKES_SITE_METRICS: 1}))
+        leader.publish_model(Envelope.of(model))
 
     publish(0)
     gate = Gate(broker.worker("lab", 0), policy_of(policy))

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from pathlib import Path
 from typing import Any
 
@@ -16,7 +15,7 @@ from fluffle.commands.statistics import _print_columns, _print_encoding
 from fluffle.organiser.statistics.pooled_encoding import arguments_of
 from fluffle.organiser.statistics.pooling import PooledStatistics
 from fluffle.schemas import ClientUpdate, Plan
-from fluffle.schemas.study.statistics import ColumnStatistics, Statistics
+from fluffle.schemas.study.statistics import Statistics
 from fluffle.site.gate.gate import Gate
 from fluffle.site.measurements.data_statistics import statistics_of
 from fluffle.site.service.service import SiteService
@@ -125,12 +124,6 @@ def test_words_from_cells_leave_only_if_the_policy_says_so(tmp_path: Path) -> No
     # The task's own list tells nothing about the cells.
     listed = ALL | {"categories": {"sex": ["f", "m"], "pain": [1, 2, 10]}}
     assert named(told(tmp_path, frame, listed)) == {"sex": ["f", "m"], "pain": ["1", "2", "10"]}
-
-
-def test_an_answer_without_an_encoding_has_only_the_fields_of_earlier_releases() -> None:
-    body = Statistics(request_id="r", columns=[ColumnStatistics(name="age")]).body()
-    fields = ["name", "is_target", "count", "missing", "mean", "deviation"]
-    assert [*json.loads(body)["columns"][0]] == fields
 
 
 @pytest.mark.parametrize("values", [0, 3])

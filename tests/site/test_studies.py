@@ -26,7 +26,6 @@ from fluffle.plugins.code_files import code_sha256
 from fluffle.schemas import GlobalModel, Plan, RunStamp, UserError
 from fluffle.schemas.study.proposals import Proposal, Retraction, Study, site_settings
 from fluffle.schemas.study.requests import Request
-from fluffle.schemas.study.statistics import StatisticsRequest
 from fluffle.schemas.tables.secure_aggregation import SecurePlan
 from fluffle.schemas.wire.task_headers import RunTask
 from fluffle.site.audit_log import AuditLog
@@ -483,9 +482,9 @@ def test_a_sites_own_task_has_the_seed_of_the_evaluator() -> None:
 
 def test_every_key_that_reaches_a_site_has_a_class() -> None:
     kinds = {"plan": Plan, "secure": SecurePlan, GlobalModel.type: GlobalModel}
-    kinds |= {one.kind: one for one in (Proposal, Retraction, StatisticsRequest, Request)}
+    kinds |= {one.kind: one for one in (Proposal, Retraction, Request)}
     keys = {f"{place}.{key}" for place, kind in kinds.items() for key in kind.model_fields}
-    keys -= {"plan.secure", "global-model.plan", "statistics-request.plan"}  # listed key by key
+    keys -= {"plan.secure", "global-model.plan"}  # listed key by key
     keys.remove("request.plan")
     assert keys == {name for name in INPUTS if not name.startswith("header.")}
 

@@ -56,15 +56,15 @@ def test_a_running_site_keeps_each_failure_and_sends_only_the_released_one():
     gate = Gate(broker.worker("lab-1", 0), policy, log, letterbox=letters)
     service = SiteService(gate, "lab-1", stay=True, studies=studies)
 
-    def fails(step, number, **keys):
+    def fails(step, number):
         Path("step").write_text(step)
         model = GlobalModel(
             run=RunStamp(run_id=step, run_started=number, epoch=1),
             version=0,
-            plan=run_of(study, step).model_copy(update=keys),
+            plan=run_of(study, step),
             tensors={"trainable/mean": np.zeros(3, np.float32)},
         )
-        leader.publish_model(Envelope.of(model, {"best_version": 0}))
+        leader.publish_model(Envelope.of(model))
         wait_until(lambda: len(failures.of(study.sha256)) == number)
         newest = failures.of(study.sha256)[0]
         assert newest.during == newest.run_id == step
@@ -76,7 +76,6 @@ def test_a_running_site_keeps_each_failure_and_sends_only_the_released_one():
         try:
             fails("loading", 1)
             one = fails("training", 2)
-            fails("assessment", 3, assessed_by="lab-1")
             assert "Meier" not in log.path.read_text()
             assert f"--release {one.id}" in says("site", "errors", "site", study.sha256)
             says("site", "errors", "site", study.sha256, "--release", one.id, "--by", "Ada")

@@ -10,20 +10,14 @@ import fluffle as fl
 from tests.archives import untar
 
 pytestmark = pytest.mark.filterwarnings("ignore:Version .* is much worse")  # its loss is its weight
-LOST = "Momentum.step in mine.py loses server/m in next_version, because a release before 0.8.0"
 
 
-def test_it_keeps_its_rules_and_says_so_and_a_new_run_has_the_momentum(tmp_path: Path) -> None:
+def test_its_replay_says_why_it_differs_and_it_continues_with_the_momentum(tmp_path: Path) -> None:
     untar(Path(__file__).parent / "9a5bdb99/lost_momentum.tar.gz", tmp_path)
-
-    def weight_after_five(folder: str) -> float:
-        how = {"out": tmp_path / folder, "clock": "virtual", "slots": 1, "progress": False}
-        done = fl.run(tmp_path / "experiment.toml", versions=5, **how)
-        assert done.verify(replay=True)
-        return float(done.weights()["trainable/w"][0])
-
-    with pytest.warns(UserWarning, match=LOST):
-        assert fl.load(tmp_path / "run").verify(replay=True)
-    with pytest.warns(UserWarning, match=LOST):
-        assert weight_after_five("run") == 5
-    assert weight_after_five("new") == 1 + 1.5 + 1.75 + 1.875 + 1.9375
+    stored = fl.load(tmp_path / "run")
+    assert stored.verify()
+    assert "Releases before 0.8.0 lost some changes" in str(stored.verify(replay=True))
+    before, more = float(stored.weights()["trainable/w"][0]), 5 - stored.summary["versions"]
+    how = {"out": tmp_path / "run", "clock": "virtual", "slots": 1, "progress": False}
+    done = fl.run(tmp_path / "experiment.toml", versions=5, **how)
+    assert done.weights()["trainable/w"][0] > before + more

@@ -5,12 +5,10 @@ from __future__ import annotations
 import logging
 import threading
 from collections.abc import Iterator
-from contextlib import suppress
-from typing import Any, NamedTuple
-
-from pydantic import ValidationError
+from typing import NamedTuple
 
 from fluffle.broker import Envelope, WorkerPort
+from fluffle.broker.transport import refusal_of
 from fluffle.schemas import DecodeError, Event, GlobalModel
 from fluffle.schemas.decoded_headers import ModelHeaders
 from fluffle.schemas.messages import ModelNotice, RunStamp, model_order
@@ -37,7 +35,7 @@ def iter_models(
 
     Messages that are not models are reported to the aggregator.
     """
-    newest = None
+    newest = refused = None
     counted = 0
     while not stop.is_set():
         envelope = port.wait_notice(newest, _LOOK_UP_S)
@@ -48,6 +46,9 @@ def iter_models(
             received = port.bytes_down - counted
             counted += received
             yield model, received
+        elif (event := refusal_of(envelope, worker)) and event.headers != refused:
+            refused = event.headers  # once for each leader
+            port.emit(event)
 
 
 def with_weights(
@@ -72,6 +73,9 @@ def download(
 
 
 def _model_in(envelope: Envelope, port: WorkerPort, worker: str) -> ReceivedModel | None:
+    if envelope.mismatch is not None:  # the port has logged it
+        port.forget_model(envelope)
+        return None
     model = envelope.model()
     if model is None:
         port.forget_model(envelope)
@@ -84,9 +88,8 @@ def report_bad_model(port: WorkerPort, envelope: Envelope, worker: str) -> None:
     """Log why a message is not a readable model, and send the reason to the aggregator."""
     why = why_no_model(envelope)
     _log.warning(why)
-    sent: dict[str, Any] = {key: envelope.headers.get(key) for key in RunStamp.model_fields}
-    with suppress(ValidationError):  # the headers may not come from an aggregator
-        report_cannot_join(port, RunStamp.model_validate(sent), worker, why)
+    if run := RunStamp.of(envelope.headers):
+        report_cannot_join(port, run, worker, why)
 
 
 def report_cannot_join(port: WorkerPort, run: RunStamp, worker: str, why: str) -> None:
@@ -102,8 +105,8 @@ def why_no_model(envelope: Envelope) -> str:
         kind = envelope.message().type
     except DecodeError as error:
         return (
-            f"cannot read a model from the aggregator ({error}). If this Fluffle is older than "
-            "the aggregator's, install the same release here."
+            f"cannot read a model from the aggregator ({error}). If it has another release, "
+            "install the same release here."
         )
     return (
         f"ignored a message of type {kind}, because it is not the model that its headers describe"

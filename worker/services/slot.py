@@ -30,11 +30,9 @@ from fluffle.schemas import (
     ClientUpdate,
     DecodeError,
     Message,
-    NewerSchema,
     Plan,
-    UserError,
 )
-from fluffle.schemas.wire.headers import CHECKS_STATE, COPY, MAX_DELIVERIES, ONLY_FOR
+from fluffle.schemas.wire.headers import COPY, EVERYBODY, MAX_DELIVERIES, ONLY_FOR
 from fluffle.schemas.wire.worker_news import worker_key
 from fluffle.worker.engines.registry import make_slot_trainer
 from fluffle.worker.services import turn as steps
@@ -87,13 +85,6 @@ class Slot:
     def _handle_delivery(self, delivery: Delivery) -> None:
         try:
             assignment = delivery.envelope.message()
-        except NewerSchema as error:
-            # Do not ack the turn, so that the broker gives it to a worker that can read it.
-            raise UserError(
-                f"cannot read a turn ({error}), because this worker is older than its aggregator. "
-                "Install the aggregator's release of Fluffle here. Until then, other workers get "
-                "the turn."
-            ) from None
         except DecodeError as error:
             _log.warning(f"ignored a turn that cannot be read: {error}")
             self._port.ack(delivery)
@@ -146,8 +137,8 @@ class Slot:
 
     def _should_pass(self, assignment: Assignment, delivery: Delivery) -> bool:
         is_tried = COPY in delivery.envelope.headers and self._worker.returned.has_tried(assignment)
-        only_for = delivery.envelope.headers.get(ONLY_FOR)
-        is_for_others = only_for and worker_key(self._worker.worker_id) not in str(only_for)
+        only_for = str(delivery.envelope.headers.get(ONLY_FOR) or EVERYBODY)
+        is_for_others = only_for != EVERYBODY and worker_key(self._worker.worker_id) not in only_for
         if not (is_tried or is_for_others or self._news.must_back_off(assignment)):
             return False
         return steps.verdict(assignment, self._runner.newest_model()) != "drop"
@@ -264,7 +255,4 @@ class Slot:
 
     def _send(self, turn: SlotTurn, message: Message) -> None:
         with turn.span.start("submit") as span:
-            headers = {**span.headers()}
-            if isinstance(message, ClientUpdate) and message.after:
-                headers[CHECKS_STATE] = 1
-            self._worker.shutdown.submit(Envelope.of(message, headers))
+            self._worker.shutdown.submit(Envelope.of(message, span.headers()))

@@ -247,8 +247,7 @@ def failed_update(
 
 def passed_turn(assignment: Assignment, worker: str, was_lost: bool = False) -> Envelope:
     """Returns the answer with which a worker leaves a turn to the others."""
-    origin = _origin(assignment, worker, assignment.version)
-    answer = ClientFailed(**origin, reason="the worker leaves this turn to the others")
+    answer = assignment.passed_by(worker)
     return Envelope.of(answer, {PASSED: 1, RETURNED: 1} if was_lost else {PASSED: 1})
 
 

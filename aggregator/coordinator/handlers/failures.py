@@ -84,6 +84,8 @@ class FailureHandler:
             yield from self._record(failure, now)
         else:
             yield SkipFailure(answer.update_id)
+        if self._run.phase == "initialising" and self._run.turns.close(answer.update_id):
+            yield from self._initial.request(now)
 
     def handle_unusable(self, update: ClientUpdate, why: str, now: float) -> Iterator[Effect]:
         """Handle an update that was rejected for its contents."""

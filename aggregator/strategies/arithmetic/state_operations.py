@@ -34,9 +34,9 @@ _WHOLE_STEP = Sgd(1.0)
 
 #: The prefixes of the arrays that ``next_version`` carries over.
 LASTING = ("server/", "cache/")
-#: Set during a user's ``step``. It gets the state before and after the formulas of ``next_version``
-#: and the next state, and returns the next state.
-ON_NEXT_VERSION: ContextVar[Callable[[State, State, State], State] | None] = ContextVar(
+#: Set during a user's ``step``. It gets the state after the formulas of ``next_version`` and the
+#: next state, and returns the next state.
+ON_NEXT_VERSION: ContextVar[Callable[[State, State], State] | None] = ContextVar(
     "on_next_version", default=None
 )
 
@@ -269,7 +269,7 @@ def next_version(
         name = _MODEL + key
         following[name] = stepped[key] if key in stepped else state.get(_EXACT + key, state[name])
     watch = ON_NEXT_VERSION.get()
-    return following if watch is None else watch(before, state, following)
+    return following if watch is None else watch(state, following)
 
 
 def mean_step(state: State, optimizer: ServerOptimizer, n: float) -> State:

@@ -35,9 +35,6 @@ class Plateau(Wrapper):
     patience: int
     factor: float
     best_by: str | None = None
-    #: Whether a release before 0.8.0 began the run. The wrapped strategy then gets no evaluations,
-    #: and f does not scale a step that changes the model in place.
-    drops_writes: bool = False
 
     def init(self, weights: Tensors) -> State:
         """Returns the first state of the wrapped strategy. The factor f, by which steps are
@@ -54,8 +51,7 @@ class Plateau(Wrapper):
         server's steps become shorter.
         """
         kept = state[_STATE]
-        if not self.drops_writes:
-            state = {**with_evaluations(self.inner, state, [(version, metrics)]), _STATE: kept}
+        state = {**with_evaluations(self.inner, state, [(version, metrics)]), _STATE: kept}
         f, best, waited, seen = kept
         score = score_of(metrics, self.best_by)
         if score is None:
@@ -75,7 +71,7 @@ class Plateau(Wrapper):
         before = model_of(state)
         kept = state[_STATE]
         f = float(kept[0])
-        if f != 1.0 and not self.drops_writes:  # a user's step may change the model in place
+        if f != 1.0:  # a user's step may change the model in place
             before = {key: x.copy() for key, x in before.items()}
         following = {**self.inner.step(state), _STATE: kept}
         for key, x in before.items():

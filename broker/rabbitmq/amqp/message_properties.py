@@ -13,6 +13,7 @@ from typing import Any, TypeGuard
 from pika import BasicProperties
 
 from fluffle.broker.transport import Envelope
+from fluffle.schemas.wire import protocol
 
 PERSISTENT = 2
 CONTENT_TYPE = "application/msgpack"
@@ -42,7 +43,7 @@ def properties(
         content_type=CONTENT_TYPE,
         type=envelope.type or None,
         message_id=envelope.message_id[:255] or None,  # AMQP's short string
-        headers=dict(envelope.headers),
+        headers={**protocol.HEADERS, **envelope.headers},
         app_id="fluffle",
         timestamp=int(time.time()),
         user_id=user,
@@ -53,7 +54,7 @@ def properties(
 
 
 def envelope(properties: BasicProperties, body: bytes, too_large: str = "") -> Envelope:
-    """Returns the received envelope, without the broker's own headers (``x-…``).
+    """Returns the received envelope, without the protocol's and the broker's headers (``x-…``).
 
     If a message has another content type or encoding, it is not from Fluffle. So its envelope has
     no type.
@@ -65,6 +66,9 @@ def envelope(properties: BasicProperties, body: bytes, too_large: str = "") -> E
         for key, value in _headers(properties).items()
         if _kept(key, value)
     }
+    mismatch = protocol.Mismatch.of(headers)
+    for key in protocol.HEADERS:
+        headers.pop(key, None)
     return Envelope(
         body,
         _text(properties.type) if from_fluffle else "",
@@ -72,6 +76,7 @@ def envelope(properties: BasicProperties, body: bytes, too_large: str = "") -> E
         dict(islice(headers.items(), MAX_HEADERS)),
         properties.user_id,
         too_large,
+        mismatch=mismatch,
     )
 
 

@@ -124,13 +124,20 @@ def status(
 ) -> None:
     """Show the proposed studies, what each site has decided, and its newest released error."""
     from fluffle.broker.admin.organiser_letters import letters_from_sites
-    from fluffle.organiser.studies.proposals import NO_ANSWER, polls, without_proposal
+    from fluffle.organiser.studies.proposals import (
+        NO_ANSWER,
+        other_releases,
+        polls,
+        without_proposal,
+    )
     from fluffle.schemas.study.proposals import ReleasedError
     from fluffle.worker.tasks.task_hash_check import SHORT
 
     found = polls(url, federation)
     others = without_proposal(url, federation, found)
     errors = letters_from_sites(url, federation, ReleasedError)
+    for line in other_releases(url, federation):
+        typer.echo(line, err=True)
     if json:
         studies = [
             {
@@ -173,7 +180,6 @@ def status(
         typer.echo(f"  {printable(error.text, 2000)}")
     if any(answer.state == NO_ANSWER for poll in found for answer in poll.answers.values()):
         typer.echo(
-            "A site answers while fluffle site join runs, but not during a training. It needs a "
-            "newer Fluffle than 0.2.0, and its own user on the broker, from fluffle site invite. "
-            "To validate, or for a study in which keys vary, it needs 0.6.0."
+            "A site answers while fluffle site join runs, but not during a training. It needs its "
+            "own user on the broker, from fluffle site invite."
         )

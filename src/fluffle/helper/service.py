@@ -30,7 +30,7 @@ from fluffle.base.errors import describe
 from fluffle.broker import Broker, Closed, Delivery, Envelope
 from fluffle.broker.transport import HelperPort
 from fluffle.helper.ledger import HelperLedger
-from fluffle.schemas import DecodeError, Experiment, Masks, UnmaskRequest, UserError
+from fluffle.schemas import DecodeError, Experiment, Masks, RunStamp, UnmaskRequest, UserError
 from fluffle.schemas.codec import one_line
 from fluffle.schemas.secure_masks import (
     Member,
@@ -42,6 +42,7 @@ from fluffle.schemas.secure_masks import (
 )
 from fluffle.schemas.tables.secure_aggregation import SecureTable
 from fluffle.schemas.tensors import Array, Tensors
+from fluffle.schemas.wire.protocol import Mismatch
 
 _log = logging.getLogger(__name__)
 
@@ -80,6 +81,7 @@ class HelperService:
         self._name = experiment.experiment.safe_name
         self._ledger = HelperLedger(folder)
         self._seed = seed
+        self._mismatch: Mismatch | None = None
         self._stop = threading.Event()
 
     @property
@@ -106,9 +108,16 @@ class HelperService:
         delivery = self._port.receive(timeout_s)
         if delivery is None:
             return False
+        # A refusal would hold up the run, and ``_unmask`` checks the requests of any release.
+        mismatch = delivery.envelope.mismatch
+        if mismatch and mismatch != self._mismatch:
+            _log.warning(mismatch.line("the helper", "the aggregator"))
+        self._mismatch = mismatch
         answer = self._answer(delivery)
         if answer is not None:
             self._port.answer(Envelope.of(answer))
+        elif mismatch and (run := RunStamp.of(delivery.envelope.headers)):
+            self._port.answer(Envelope(b"", Masks.type, headers=run.model_dump()))  # for its log
         self._port.ack(delivery)
         return True
 
@@ -120,7 +129,8 @@ class HelperService:
             digest = request.digest
             members = request.members()
         except DecodeError as error:
-            _log.warning("Ignored a message that is not a request: %s", one_line(str(error)))
+            if delivery.envelope.mismatch is None:
+                _log.warning("Ignored a message that is not a request: %s", one_line(str(error)))
             return None
         tensors: Tensors = {}
         refused = None

@@ -1,8 +1,8 @@
 """The table by machine, for the terminal, the live page and the report.
 
 The share of training counts only recorded updates. A turn that fails on all workers is a failure
-only of the last of them. Workers up to 0.7.0 do not report their transfers. For a run of 0.7.0 or
-earlier, the hours go from a worker's first turn to its last update.
+only of the last of them. If a stored run lacks its workers' times, the hours go
+from a worker's first turn to its last update.
 """
 
 from __future__ import annotations

@@ -9,8 +9,7 @@ from tempfile import TemporaryDirectory
 from fluffle.aggregator.coordinator.turn_orders import with_orders
 from fluffle.aggregator.run_context import RunContext
 from fluffle.aggregator.strategies.base import broadcast_of, default_algorithm
-from fluffle.aggregator.strategies.earlier import needs_new_workers
-from fluffle.aggregator.strategies.extras import Order
+from fluffle.aggregator.strategies.extras import Order, exchanges_extras
 from fluffle.aggregator.strategies.registry import make_strategy
 from fluffle.base.errors import origin_of
 from fluffle.runner.launch import prepare_run
@@ -63,7 +62,7 @@ def one_turn(
 
 def _train(run: RunContext, client: str) -> ClientUpdate:
     strategy = make_strategy(run.experiment, run.code)
-    extras = needs_new_workers(strategy)
+    extras = exchanges_extras(strategy)
     plan = Plan.of(
         run.experiment, strategy.sends, default_algorithm(strategy), code=run.code, extras=extras
     )

@@ -96,14 +96,14 @@ class Clients:
         lost: Callable[[str, int, int], None],
         meanwhile: Callable[[], None],
         at_work: Callable[[str, float, int], None],
-        tie_seed: int | None,
+        tie_seed: int,
     ) -> None:
         """patience_s: an assignment expires after this time in its queue.
         lost: a function that is called for each turn without an update, with the reason, and with
             the numbers of bytes that the client sent and received.
         meanwhile: a function that is called before the run waits for a training.
         at_work: is told until when a client works on its turn, and its examples or 0.
-        tie_seed: decides the order of simultaneous answers. None: they keep their order.
+        tie_seed: decides the order of simultaneous answers.
         """
         self._events = events
         self._pool = trainings.pool
@@ -277,7 +277,7 @@ class Clients:
         In a fixed order, equally fast clients would each keep one staleness. Turns that take no
         time stay in order, because later ones could overtake them for ever.
         """
-        if self._tie_seed is None or turn.begun is None or turn.at <= turn.begun.at:
+        if turn.begun is None or turn.at <= turn.begun.at:
             return inf
         if not is_answer:
             return -inf

@@ -33,7 +33,6 @@ from fluffle.executors.interface import RemoteExecutor
 from fluffle.helper.service import own_helper
 from fluffle.schemas import Experiment, GlobalModel, Plan, Tensors, UserError
 from fluffle.schemas.consistency.selection_and_trigger import UNIFORM
-from fluffle.schemas.earlier import has_random_ties
 from fluffle.schemas.tables.devices import DevicesTable
 from fluffle.simulation.checkpoint_format import NotPlain
 from fluffle.simulation.checkpoint_schedule import CheckpointSchedule
@@ -156,7 +155,7 @@ class VirtualRun:
             lost=self.service.record_lost,
             meanwhile=self._do_idle_work,
             at_work=self._at_work,
-            tie_seed=seed if has_random_ties(self.service.meta) else None,
+            tie_seed=seed,
         )
         self._evaluations = Evaluations(
             self._events,

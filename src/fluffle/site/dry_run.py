@@ -10,7 +10,7 @@ from tempfile import TemporaryDirectory
 from typing import Any, NamedTuple
 
 from fluffle.aggregator.strategies.base import Strategy, broadcast_of, default_algorithm
-from fluffle.aggregator.strategies.earlier import needs_new_workers
+from fluffle.aggregator.strategies.extras import exchanges_extras
 from fluffle.aggregator.strategies.registry import make_strategy
 from fluffle.aggregator.task_headers import task_headers
 from fluffle.broker import Envelope
@@ -29,7 +29,6 @@ from fluffle.schemas import (
 )
 from fluffle.schemas.study.proposals import Study
 from fluffle.schemas.tables.aggregation import strategies
-from fluffle.schemas.wire.headers import TAKES_SITE_METRICS
 from fluffle.schemas.wire.protection import parse_setting
 from fluffle.schemas.wire.task_headers import RunTask
 from fluffle.site.audit_log import AuditLog
@@ -83,7 +82,7 @@ def dry_run(
         experiment = _with_strategy_of(study, experiment)
     strategy = make_strategy(experiment)
     plan = Plan.of(
-        experiment, strategy.sends, default_algorithm(strategy), extras=needs_new_workers(strategy)
+        experiment, strategy.sends, default_algorithm(strategy), extras=exchanges_extras(strategy)
     )
     if file is not None:
         named = RunTask.of("check", task_headers("check", experiment, file.parent))
@@ -111,7 +110,7 @@ def dry_run(
         )
         with closing(service):
             model = _first_model(plan, strategy, service.first_weights(plan), experiment.residents)
-            published = Envelope.of(model, {TAKES_SITE_METRICS: 1})
+            published = Envelope.of(model)
             leader.publish_model(published)
             if objection := gate.objection_to(model):
                 raise UserError(f"this site would send nothing: {objection}")

@@ -52,7 +52,6 @@ class Request:
     data: str | None
     accept_changes: bool
     is_shortened: bool
-    defaults_of: str
     torch: TorchSettings
 
 
@@ -113,7 +112,6 @@ def _do(request: Request, folder: bytes | None) -> tuple[Reply, bytes | None]:
         clock="virtual",
         accept_changes=request.accept_changes,
         is_shortened=request.is_shortened,
-        defaults_of=request.defaults_of,
     )
     here = {request.code: str(run.code)}
     if request.data is not None:

@@ -95,7 +95,6 @@ class HostsBackend:
             None if data is None else str(data),
             run.accept_changes,
             run.is_shortened,
-            run.defaults_of,
             TorchSettings.here(),
         )
         future = self._connections.submit(run.folder.name, pickle.dumps(request, 5), folder or b"")

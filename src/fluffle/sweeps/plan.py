@@ -34,7 +34,7 @@ from fluffle.plugins.user_code import is_custom
 from fluffle.report.setting_names import PLAN
 from fluffle.report.tuned_values import TunedValues
 from fluffle.schemas import Experiment, UserError
-from fluffle.schemas.earlier import BEGUN, defaults_of, is_legacy_record
+from fluffle.schemas.earlier import BEGUN, is_legacy_record
 from fluffle.schemas.tables.task_and_partition import FOLD, VALIDATION
 from fluffle.sweeps.earlier import earlier_defaults
 from fluffle.sweeps.halving import Halving, HalvingProgress, HalvingStage, by_setting
@@ -85,8 +85,6 @@ class SweepPlan:
     tuned: TunedValues | None = None
     #: With a tuning: the runs of earlier choices. No table shows them, but a later choice may.
     set_aside: tuple[PlannedRun, ...] = ()
-    #: As in ``RunContext``.
-    defaults_of: str = BEGUN["defaults_of"]
 
     @property
     def has_names(self) -> bool:
@@ -250,9 +248,7 @@ def save_plan(plan: SweepPlan, folder: Path, accept_changes: bool = False) -> Sw
     if stored := stored_plan(plan, folder):
         known = stored.cells + stored.set_aside
         cells, known = with_shared_keys(plan.cells, known)
-        plan = replace(
-            plan, cells=cells, is_earlier=stored.is_earlier, defaults_of=stored.defaults_of
-        )
+        plan = replace(plan, cells=cells, is_earlier=stored.is_earlier)
     plan = _as_begun(_with_known(plan, known, folder), known, folder)
     make_folder(folder)
     runs = {cell.folder: cell for cell in plan.cells}
@@ -280,7 +276,7 @@ def save_plan(plan: SweepPlan, folder: Path, accept_changes: bool = False) -> Sw
         shown = len(plan.cells)
         entries = {"runs": entries["runs"][:shown], "set_aside": entries["runs"][shown:]}
         tuning = {"tuning": asdict(plan.tuned)}
-    begun = {} if plan.is_earlier else {"defaults_of": plan.defaults_of}
+    begun = {} if plan.is_earlier else BEGUN
     document = {"clock": plan.clock, "keys": plan.keys, **begun, **halving, **tuning, **entries}
     replace_file(folder / PLAN, json.dumps(document, indent=1) + "\n", durable=False)
     return plan
@@ -334,7 +330,6 @@ def load_plan(folder: Path) -> SweepPlan:
         is_earlier=is_legacy_record(stored),
         tuned=TunedValues.stored(stored["tuning"]) if "tuning" in stored else None,
         set_aside=tuple(map(_stored_run, stored.get("set_aside", ()))),
-        defaults_of=defaults_of(stored),
     )
 
 

@@ -179,7 +179,6 @@ class _Dispatcher:
             clock=self._plan.clock,
             accept_changes=self._accept_changes,
             is_shortened=self._is_shortened(cell),
-            defaults_of=self._plan.defaults_of,
         )
         self._running[self._backend.begin(run)] = cell
 

@@ -104,9 +104,7 @@ class BrokerReader:
             return ["no aggregator has led this federation yet"]
         lines = [f"{name}: {why}" for name, why in self._unseen.items() if name not in absent]
         if "status" in absent:
-            lines.append(
-                "the aggregator runs an older release of Fluffle, so only its queues are visible"
-            )
+            lines.append("the aggregator publishes no status, so only its queues are visible")
         return lines
 
     # ---- the thread

@@ -9,13 +9,12 @@ from pathlib import Path
 from fluffle.base.durable_files import replace_file
 from fluffle.base.output_files import explain_os_errors
 from fluffle.organiser.requests.asking import Requester, request_for
-from fluffle.organiser.requests.earlier import NEEDS_UPGRADE
 from fluffle.organiser.study_table.assessment import simulated_plan
 from fluffle.organiser.study_table.model_selection import ChosenVersion
 from fluffle.organiser.study_table.stored_patients import FILE, STORED, answers_in
 from fluffle.results.model_loading import SourcePaths, plan_of_run
 from fluffle.schemas.study.patient_table import NEEDS_APPROVAL, PatientSummary
-from fluffle.schemas.study.requests import PATIENTS
+from fluffle.schemas.study.requests import NEEDS_UPGRADE, PATIENTS
 from fluffle.site.gate.reasons import is_settled
 from fluffle.site.measurements.data_statistics import StatisticsWithheld
 from fluffle.site.measurements.patient_summary import summary_of

@@ -21,11 +21,11 @@ from fluffle.broker.admin.organiser_letters import (
     letters_from_sites,
     send_to_sites,
 )
-from fluffle.organiser.requests import earlier
 from fluffle.organiser.requests.waiting import SiteWait
 from fluffle.schemas import Experiment, Plan, UserError
 from fluffle.schemas.study.requests import STATISTICS, Answer, Progress, Request, with_code
 from fluffle.schemas.wire.field_types import Strict
+from fluffle.schemas.wire.protocol import Mismatch
 
 _log = logging.getLogger(__name__)
 
@@ -70,7 +70,7 @@ class Answers(Generic[T]):
         try:
             self.figures[site] = self.kind.model_validate_json(json.dumps(answer.content))
         except ValidationError:
-            self.refusals[site] = "the answer cannot be read. Install the site's release here"
+            self.refusals[site] = "the answer cannot be read"
 
 
 @dataclass
@@ -96,13 +96,19 @@ class Requester:
     def ask(self, request: Request, sites: Sequence[str], kind: type[T]) -> Answers[T]:
         """Ask these sites, and wait while one of them is at work. kind: that of the figures."""
         waits = {site: SiteWait(self.wait_s) for site in sites}
-        self._wait(request, waits)
+        mismatches = self._wait(request, waits)
         answers = Answers(kind)
         for site, wait in waits.items():
             end = wait.next_step(time.monotonic())
             if end != "answered":
                 self._absent.add(site)
-            if wait.answer is not None:
+            mismatch = mismatches.get(site)
+            line = mismatch.line("the organiser", "the site") if mismatch else ""
+            if line and end == "answered" and wait.answer and wait.answer.refusal:
+                answers.refusals[site] = line
+            elif line and wait.answer is None:
+                answers.unanswered[site] = f"no answer. By the site's last letter, {line}"
+            elif wait.answer is not None:
                 answers.add(site, wait.answer)
                 if end != "answered":
                     when = time.strftime("%Y-%m-%d %H:%M", time.localtime(wait.answer.asked_at))
@@ -111,24 +117,28 @@ class Requester:
                 answers.unanswered[site] = "the site's work shows no progress. Its log says where"
             else:
                 answers.unanswered[site] = (
-                    f"no answer within {self.wait_s:g} s. The site may be stopped, "
-                    "outside its hours, or busy with a release before 0.7.0"
+                    f"no answer within {self.wait_s:g} s. The site may be stopped, or outside "
+                    "its hours"
                 )
         return answers
 
-    def _wait(self, request: Request, waits: dict[str, SiteWait]) -> None:
+    def _wait(self, request: Request, waits: dict[str, SiteWait]) -> dict[str, Mismatch | None]:
+        """Returns the protocol of each site's last letter."""
+
         def ask_or_end() -> bool:
             steps = {site: wait.next_step(time.monotonic()) for site, wait in waits.items()}
             if due := [site for site, step in steps.items() if step == "ask"]:
                 letter = request.model_copy(update={"sites": due, "sent_at": time.time()})
-                send_to_sites(self.url, self.federation, letter, earlier.request_like(letter))
+                send_to_sites(self.url, self.federation, letter)
                 for site in due:
                     waits[site].asked(letter.sent_at, time.monotonic())
             return not any(steps[site] in ("ask", "wait") for site in waits.keys() - self._absent)
 
         wanted = request.id
+        mismatches = {}
         for envelope in follow_sites(self.url, self.federation, ask_or_end):
-            reply = Progress.of(envelope) or Answer.of(envelope) or earlier.answer_in(envelope)
+            mismatches[envelope.user_id or ""] = envelope.mismatch
+            reply = Progress.of(envelope) or Answer.of(envelope)
             if reply and reply.request_id == wanted and (wait := waits.get(envelope.user_id or "")):
                 before = wait.state
                 wait.receive(reply, time.monotonic())
@@ -136,3 +146,4 @@ class Requester:
                     is_queued = wait.state == "queued"
                     doing = "ends its other work before" if is_queued else "is at work on"
                     _log.info(f"{envelope.user_id} {doing} the {request.subject}")
+        return mismatches

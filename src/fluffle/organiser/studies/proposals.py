@@ -17,6 +17,7 @@ from fluffle.aggregator.strategies.registry import make_strategy
 from fluffle.base.errors import printable
 from fluffle.base.packages import REQUIREMENTS, packages_of
 from fluffle.broker.admin.organiser_letters import (
+    follow_sites,
     letters_from_sites,
     letters_to_sites,
     send_to_sites,
@@ -257,3 +258,10 @@ def _is_array_task(file: Path, kind: str) -> bool:
         return issubclass(class_in_file(f"{file}:{kind}"), ArrayTask)
     except UserError:  # an organiser need not have the task's packages
         return False
+
+
+def other_releases(url: str, federation: str) -> list[str]:
+    """Returns a line for each site whose last letter has another protocol."""
+    letters = follow_sites(url, federation, lambda: True)
+    last = {letter.user_id: letter.mismatch for letter in letters}
+    return [one.line("the organiser", site) for site, one in last.items() if site and one]

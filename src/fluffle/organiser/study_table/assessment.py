@@ -14,7 +14,6 @@ from fluffle.base import logs
 from fluffle.base.errors import printable
 from fluffle.broker import Envelope
 from fluffle.broker.admin.organiser_letters import store_for_sites
-from fluffle.organiser.requests import earlier
 from fluffle.organiser.requests.asking import Requester, request_for
 from fluffle.organiser.studies.proposals import propose_to_late_sites
 from fluffle.organiser.study_table.model_selection import ChosenVersion
@@ -75,7 +74,6 @@ class SiteAssessor:
             request, model = _request(chosen, plan.code)
         if not self.again:  # an answer may have come late
             owing = self._pending_sites(chosen, sites)
-            chosen.add(earlier.assessments(url, federation, request, owing))
             late = self.requester.answered(request, Findings).figures
             chosen.add({site: late[site] for site in owing if site in late})
         if not (owing := self._pending_sites(chosen, sites)):
@@ -84,7 +82,7 @@ class SiteAssessor:
             f"asking {', '.join(owing)} about version {chosen.version} of {chosen.folder}. A site "
             f"must be running, and may be silent for {self.requester.wait_s:g} s (--wait)."
         )
-        found = self._findings(request, model, owing, chosen.folder)
+        found = self._findings(request, model, owing)
         self.silent.update({*owing} - found.keys())
         # A further validator that has never answered may be a mistyped name.
         listed = [site for site in owing if site in chosen.sites]
@@ -95,29 +93,15 @@ class SiteAssessor:
         return [site for site in sites if self.again or site not in known]
 
     def _findings(
-        self, request: Request, model: GlobalModel, sites: list[str], folder: Path
+        self, request: Request, model: GlobalModel, sites: list[str]
     ) -> dict[str, Findings]:
         requester = self.requester
-        url, federation = requester.url, requester.federation
-        found: dict[str, Findings] = {}
-        if parts := store_for_sites(url, federation, Envelope.of(model)):
-            answers = requester.ask(request.model_copy(update={"parts": parts}), sites, Findings)
-            for site in sorted(answers.unanswered.keys() - self.silent):
-                _log.warning(f"{site}: {answers.unanswered[site]}")
-            refusals = answers.refusals.items()
-            sites = [site for site, why in refusals if why == earlier.NEEDS_UPGRADE]
-            found = answers.figures | {
-                site: Findings(why_no_metrics=why) for site, why in refusals if site not in sites
-            }
-        if sites := [site for site in sites if site not in self.silent]:
-            cause = "their release is" if parts else "the broker's definitions are"
-            _log.warning(
-                f"asking {', '.join(sites)} through the queue of runs, for {requester.wait_s:g} s "
-                f"(--wait), because {cause} older than 0.7.0"
-            )
-            request = request.model_copy(update={"sites": sites})
-            found |= earlier.assess(url, federation, request, model, folder, requester.wait_s)
-        return found
+        parts = store_for_sites(requester.url, requester.federation, Envelope.of(model))
+        answers = requester.ask(request.model_copy(update={"parts": parts}), sites, Findings)
+        for site in sorted(answers.unanswered.keys() - self.silent):
+            _log.warning(f"{site}: {answers.unanswered[site]}")
+        refused = {site: Findings(why_no_metrics=why) for site, why in answers.refusals.items()}
+        return answers.figures | refused
 
 
 def missing_results(chosen: ChosenVersion) -> dict[str, str]:

@@ -12,14 +12,13 @@ from collections.abc import Iterable, Iterator, Sequence
 
 import numpy as np
 
-from fluffle.organiser.requests.earlier import NEEDS_UPGRADE
 from fluffle.organiser.study_table.confidence_intervals import is_one_of
 from fluffle.organiser.study_table.roc_and_calibration import BinnedScores
 from fluffle.organiser.study_table.secondary_metrics import AT_THRESHOLD
 from fluffle.schemas.metrics.criterion import DEFINED
 from fluffle.schemas.study.assessment import FALSE_FINDINGS, MISSED, Findings
 from fluffle.schemas.study.patient_table import ColumnSummary, PatientSummary
-from fluffle.schemas.study.requests import is_on_purpose
+from fluffle.schemas.study.requests import NEEDS_UPGRADE, is_on_purpose
 from fluffle.site.measurements import patient_summary
 from fluffle.site.measurements.shared_ratios import SMALL_COUNT
 

@@ -9,7 +9,6 @@ from typing import NamedTuple
 import numpy as np
 
 from fluffle.schemas import Evaluation, GlobalModel, Tensors, UserError
-from fluffle.schemas.decoded_headers import ModelHeaders
 from fluffle.schemas.metrics.site_metrics import ONE_SITE
 from fluffle.schemas.wire.auc_bins import AUC_BINS, AucBins
 from fluffle.schemas.wire.field_types import MAX_METRIC
@@ -92,21 +91,15 @@ def warn_of_no_bins(why: str) -> None:
 def shareable_evaluation(
     measured: HeldOut,
     model: GlobalModel,
-    newest: ModelHeaders | None,
     site: str,
     policy: SitePolicy,
 ) -> Evaluation | None:
-    """Returns the message with a version's results; None if the site does not share them.
-
-    newest: of the run's newest model. They say whether the aggregator takes such messages.
-    """
-    if policy.evaluation is None or newest is None or model.plan.task.holds_nothing_out:
+    """Returns the message with a version's results; None if the site does not share them."""
+    if policy.evaluation is None or model.plan.task.holds_nothing_out:
         return None
     evaluation = evaluation_of(model, ONE_SITE + site, measured.metrics, measured.examples)
     why = measured.overlap or policy.objection_to_evaluation(measured.examples)
-    if not newest.takes_site_metrics:
-        why = "the aggregator is of an earlier release, which does not take them"
-    elif evaluation.diverged or not evaluation.metrics:
+    if evaluation.diverged or not evaluation.metrics:
         why = "the task's results are missing, or are not numbers"
     if why:
         _log.warning(

@@ -35,7 +35,7 @@ INPUTS = {
             secure.helper_key secure.min_clients secure.max_weight secure.signed
             header.experiment header.task_sha256 header.study_sha256 header.promise
             proposal.study proposal.trainings proposal.evaluations proposal.seed
-            statistics-request.task request.task
+            request.task
         """,
         # The run's seed still makes frozen and personal layers, like weights that it could send.
         # It is the task's seed, too, if neither the policy nor an approved study has one.
@@ -43,17 +43,16 @@ INPUTS = {
         Authority.WITHIN_LIMITS: """
             global-model.tensors global-model.version global-model.attempt global-model.final
             global-model.run header.run_id header.run_started header.epoch header.version
-            header.attempt header.answered header.takes_site_metrics
+            header.attempt header.answered
             header.best_follows header.best_version global-model.site_states header.resumed_from
-            plan.sends plan.extras plan.bits plan.assessed_by secure.max_value secure.scale
-            request.subject request.run_id request.version request.model_sha256
+            plan.sends plan.extras plan.bits secure.max_value secure.scale
+            request.subject request.run_id request.version request.model_sha256 request.protocol
         """,
         Authority.NO_EFFECT: """
             plan.residents plan.identity global-model.updates header.max_staleness header.verdicts
             header.plain_task_sha256 header.state_offer header.finished_turns header.resting
-            header.prefetch plan.scheduled_rate
+            header.prefetch plan.scheduled_rate global-model.release
             proposal.sites proposal.sent_at proposal.packages
-            statistics-request.request_id statistics-request.waits_until
             retraction.study retraction.sent_at request.sites request.sent_at request.parts
         """,
     }.items()
@@ -72,6 +71,6 @@ def own_plan(plan: Plan, task_seed: int | None, is_study: bool) -> Plan:
         "devices": None,
         "stops_beyond": None,
     }
-    own |= {"task": plan.task.model_copy(update={"validators": None}), "assessed_by": None}
+    own |= {"task": plan.task.model_copy(update={"validators": None})}
     plan = plan.model_copy(update={**own, "pause_s": (0.0, 0.0)}).with_task_seed(task_seed)
     return plan.in_run(replace(plan.run, sha256=None)) if is_study and plan.run else plan

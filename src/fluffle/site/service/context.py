@@ -64,9 +64,7 @@ class SiteContext(Supervisor):
         """Returns this model or a newer one of its run, with weights; None if there is none."""
         model = received.model
         whole = with_weights(received, self.gate, self.client, self.shutdown.told)
-        if whole is None or whole.model.plan.assessed_by != model.plan.assessed_by:
-            return None  # a request for an assessment has the weights of another version
-        return whole if whole.model.run.run_id == model.run.run_id else None
+        return whole if whole and whole.model.run.run_id == model.run.run_id else None
 
     def take_received(self) -> int:
         """Returns how many bytes of models have arrived since the last call."""

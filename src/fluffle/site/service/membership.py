@@ -7,7 +7,6 @@ from collections.abc import Callable
 
 from fluffle.broker import Envelope
 from fluffle.schemas import Event, GlobalModel, Message, RunStamp
-from fluffle.schemas.wire.headers import CHECKS_TASK
 from fluffle.site.service.context import SiteContext
 from fluffle.site.service.participation import Participation
 from fluffle.worker.services.model_receiver import ReceivedModel
@@ -78,4 +77,4 @@ class Membership:
         """Tell this leader that the site takes part."""
         self._leader = leader
         event = Event(run=leader, kind="joined", worker=self._site.client, slots=1)
-        self._site.gate.emit(Envelope.of(event, {CHECKS_TASK: 1, **part.loss_headers}))
+        self._site.gate.emit(Envelope.of(event, part.loss_headers))

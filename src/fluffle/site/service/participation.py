@@ -21,7 +21,6 @@ from fluffle.site.measurements.contribution import LOST, Contribution
 from fluffle.site.measurements.held_out_metrics import HeldOut, shareable_evaluation
 from fluffle.site.service.context import SiteContext
 from fluffle.site.service.counted_states import CountedStates
-from fluffle.site.service.earlier import is_stale_without_verdict
 from fluffle.site.service.training import SiteTraining, train
 from fluffle.site.service.when_to_train import (
     NO_ATTEMPT,
@@ -172,23 +171,21 @@ class Participation:
         return training
 
     def _send(self, turn: Assignment, training: SiteTraining, started: float) -> None:
-        before = self._newest_headers(turn.run)
         if size := self._submit(turn, training.update):
             self.contribution.add(training.update, size)
             newest = self._newest_headers(turn.run)
             self._last_sent = SentUpdate(turn, newest.order.version if newest else turn.version)
             passed = time.perf_counter() - started
             _log.info(f"{training}; {human_bytes(size)} sent, {passed:.1f} s in total")
-            if is_stale_without_verdict(turn, before, newest):
-                _warn_of_rejection(turn.assignment_id, "too_stale")
         else:
             self.contribution.withheld += 1
 
     def share(self, model: GlobalModel, measured: HeldOut) -> None:
         """Send a version's results on held-out examples, if the policy allows it."""
-        newest = self._newest_headers(model.run)
+        if self._newest_headers(model.run) is None:
+            return  # another run has begun
         if evaluation := shareable_evaluation(
-            measured, model, newest, self._site.client, self._gate.policy
+            measured, model, self._site.client, self._gate.policy
         ):
             before = self._gate.bytes_up
             self._site.shutdown.submit(Envelope.of(evaluation))
@@ -275,6 +272,6 @@ class Participation:
 def _warn_of_rejection(update_id: str, verdict: str) -> None:
     _log.warning(
         f"the update {update_id} was not counted ({verdict}: "
-        f"{REASONS.get(verdict, 'a reason of a newer release')})",
+        f"{REASONS.get(verdict, 'an unknown reason')})",
         extra={"kind": verdict, "every_s": _REJECTED_EVERY_S},
     )

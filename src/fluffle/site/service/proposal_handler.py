@@ -16,6 +16,7 @@ from fluffle.schemas.study.proposals import (
     StudyStatus,
     StudyStatuses,
 )
+from fluffle.schemas.wire.protocol import Mismatch
 from fluffle.site.gate.gate import Gate
 from fluffle.site.studies.store import StoredStudy, StudyStore
 from fluffle.worker.tasks.task_hash_check import SHORT
@@ -24,7 +25,6 @@ _log = logging.getLogger(__name__)
 
 #: How many proposals may wait. This limits the disk space that an organiser can fill.
 MAX_WAITING = 50
-#: A reason, because organisers before 0.6.0 cannot read a letter with a further state.
 _RETRACTED = "the proposal is retracted"
 
 
@@ -38,15 +38,21 @@ class ProposalHandler:
         self._logged = {(e["study"], e["decided_at"]) for e in gate.recorded("decision")}
         self._stamp: object = None
         self._has_news = False
+        #: What the next letter says about a study that waits.
+        self._notes: dict[str, str] = {}
         self._leader: RunStamp | None = None
 
-    def receive(self, proposal: Proposal) -> None:
-        """Store a proposal for this site, if the site takes proposals."""
+    def receive(self, proposal: Proposal, mismatch: Mismatch | None = None) -> None:
+        """Store a proposal for this site, if the site takes proposals. It may have another
+        protocol, because it starts no work, and may have waited since before an upgrade.
+        """
         if self._site not in proposal.sites:
             return
         study = proposal.study
         sha256 = study.sha256
         self._has_news = True
+        if mismatch is not None:
+            self._notes[sha256] = mismatch.contrast("the site", "the proposal's sender")
         known = self._studies.all()
         is_new = all(kept.sha256 != sha256 or kept.is_retracted for kept in known)
         if is_new and (closed := self._why_closed(known)):
@@ -117,10 +123,14 @@ class ProposalHandler:
 
     def _standings(self) -> StudyStatuses:
         known = self._studies.all()
+        notes, self._notes = self._notes, {}
         studies = {
             kept.sha256: StudyStatus(state=kept.state, reason=kept.decision.reason)
             if kept.decision
-            else StudyStatus(state=kept.state, reason=_RETRACTED if kept.is_retracted else "")
+            else StudyStatus(
+                state=kept.state,
+                reason=_RETRACTED if kept.is_retracted else notes.get(kept.sha256, ""),
+            )
             for kept in known[-MAX_TOLD:]
         }
         return StudyStatuses(studies=studies, closed=self._why_closed(known))

@@ -13,9 +13,10 @@ from __future__ import annotations
 import logging
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any
 
 from fluffle.base.errors import describe, reraise_if_fatal
@@ -23,8 +24,8 @@ from fluffle.base.memory import trim_memory
 from fluffle.broker import Closed
 from fluffle.schemas import GlobalModel, RunStamp, UserError
 from fluffle.schemas.hang_timeout import LONGEST_S
-from fluffle.schemas.study.letters import Letter
 from fluffle.schemas.study.requests import PROGRESS_EVERY_S, Answer, Progress, Request
+from fluffle.schemas.wire.protocol import Mismatch
 from fluffle.schemas.wire.refusal_codes import RefusalCode
 from fluffle.schemas.wire.stall_header import StallReport
 from fluffle.site.gate.content_checks import Withheld, withhold_if
@@ -75,44 +76,43 @@ class RequestHandler:
             if entry.get("basis") and entry.get("type") == Answer.kind
         }
 
-    def receive(self, request: Request, run: RunStamp | None) -> None:
+    def receive(
+        self, request: Request, run: RunStamp | None, mismatch: Mismatch | None = None
+    ) -> None:
         """Answer a request if it is for this site. run: the one in which the site trains now."""
         if not self._is_wanted(request):
             return
+        if mismatch is not None:
+            why, code = mismatch.line("the site", "the organiser"), RefusalCode.NOT_READY
+            answer = Answer(request_id=request.id, asked_at=request.sent_at, refusal=why, code=code)
+            self._gate.send_letter(answer, lambda: True, code, subject=request.subject)
+            return
         self.at_work = request
         try:
-            self.answer(request, run)
+            self._answer(request, run)
         finally:
             self.at_work = None
             trim_memory()
 
-    def answer(
-        self,
-        request: Request,
-        run: RunStamp | None,
-        /,
-        letter_of: Callable[[Answer], Letter] = lambda answer: answer,
-        download: Callable[[], GlobalModel] | None = None,
-        **about: object,
-    ) -> None:
-        """Send the figures or a refusal. The optional arguments are for ``earlier_requests``."""
+    def _answer(self, request: Request, run: RunStamp | None) -> None:
         tasks = self._site.task_choice
         decisions, policy = tasks.decisions_stamp(), self._gate.policy
         with self._reports.during_request(request.subject, run):
-            result = self._result(request, download or (lambda: self._download(request)))
+            result = self._result(request)
         if self._site.shutdown.told.is_set() or policy != self._gate.policy:
             return  # the organiser asks again
-        about |= {"subject": request.subject, **self._site.about_study(request.plan_with_task())}
+        about: dict[str, object] = {"subject": request.subject}
+        about |= self._site.about_study(request.plan_with_task())
         if request.model_sha256:
             about |= {"run_id": request.run_id, "version": request.version}
         # Whoever has asked the same during the work gets this answer too, even if it is a failure.
         askings = [request]
-        if self.at_work and decisions == tasks.decisions_stamp():
+        if decisions == tasks.decisions_stamp():
             askings += self._take_repetitions(request)
         for asked in askings:
             answer = Answer(**result.answer | {"request_id": asked.id, "asked_at": asked.sent_at})
             if not self._gate.send_letter(
-                letter_of(answer),
+                answer,
                 lambda: tasks.decisions_stamp() == decisions,
                 answer.code,
                 **about | result.line,
@@ -123,17 +123,16 @@ class RequestHandler:
             _log.info(f"the organiser asked{again} for the {request.subject}, and gets {told}")
             result.line = _as_repetition(result.line)
 
-    def _result(self, request: Request, download: Callable[[], GlobalModel]) -> _Result:
+    def _result(self, request: Request) -> _Result:
         result = _Result()
         if (subject := SUBJECTS.get(request.subject)) is None:
-            why = "the site needs a newer release of Fluffle for this"
-            result.refuse(why, RefusalCode.NOT_READY)
+            result.refuse("the site does not know this subject", RefusalCode.NOT_READY)
             return result
         job = None
         may_keep = False
         try:
             withhold_if(subject.objection(self._gate.policy, request.plan))
-            job = RequestJob(self._site, request, download)
+            job = RequestJob(self._site, request, partial(self._download, request))
             if kept := self._kept.get(job.basis):
                 if "approved_at" in kept.line:  # the gate has withheld it so far
                     job.check_evaluations()

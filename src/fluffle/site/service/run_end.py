@@ -1,4 +1,4 @@
-"""The end of a run at a site: the last version, the best one, an assessment, and leaving.
+"""The end of a run at a site: the last version, the best one, and leaving.
 
 At the end of a run, the leader publishes the last version again, together with the best one.
 """
@@ -12,10 +12,8 @@ from fluffle.base.memory import trim_memory
 from fluffle.schemas import GlobalModel
 from fluffle.site.service.best_version import keep_best_version
 from fluffle.site.service.context import SiteContext
-from fluffle.site.service.earlier_requests import answer_assessment
 from fluffle.site.service.last_version import keep_last_version
 from fluffle.site.service.membership import Membership
-from fluffle.site.service.request_handler import RequestHandler
 from fluffle.site.service.state_machine import SiteStateMachine
 from fluffle.worker.services.model_receiver import ReceivedModel
 
@@ -57,16 +55,6 @@ class SiteRunEnd:
             self._machine.move("await best", model)
             return False
         return self.end_run(model)
-
-    def on_assessment(self, received: ReceivedModel, handler: RequestHandler) -> bool:
-        """Measure the version that an organiser of 0.6.0 has chosen, and answer with a letter."""
-        request, headers = received
-        version = headers.best_version
-        if version is not None and 0 <= version <= request.version:
-            self._machine.move("assess", request, version=version)
-            self._site.drop_task()
-            answer_assessment(self._site, received, version, handler)
-        return self.end_run(request)
 
     def end_run(self, model: GlobalModel) -> bool:
         """Free the memory of this model's run, and leave it."""

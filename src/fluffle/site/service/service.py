@@ -36,11 +36,10 @@ from fluffle.broker import Envelope, Recalled
 from fluffle.schemas import GlobalModel, Message, Plan, RunStamp, Tensors, UserError
 from fluffle.schemas.study.proposals import Proposal, Retraction
 from fluffle.schemas.study.requests import Request
-from fluffle.schemas.study.statistics import StatisticsRequest
+from fluffle.schemas.wire.protocol import Mismatch
 from fluffle.site.gate.gate import Gate
 from fluffle.site.measurements.train_test_overlap import OverlapDetector
 from fluffle.site.service.context import SiteContext
-from fluffle.site.service.earlier_requests import answer_request
 from fluffle.site.service.eligibility import Eligibility
 from fluffle.site.service.error_sender import ErrorSender
 from fluffle.site.service.membership import Membership
@@ -105,6 +104,7 @@ class SiteService(Service):
         self._gate = gate
         self._client = client
         self._on_model = on_model
+        self._mismatch: Mismatch | None = None
         self._proposal_handler = ProposalHandler(gate, studies, client) if studies else None
         self._releases = ErrorSender(gate, WithheldErrors(studies)) if studies else None
         task_choice = TaskChoice(lambda: gate.policy, studies, own)
@@ -198,23 +198,24 @@ class SiteService(Service):
 
     def _on_letter(self, envelope: Envelope, run: RunStamp | None) -> None:
         """Handle a letter of the organiser. The audit log already has it."""
+        mismatch = envelope.mismatch
+        if mismatch and mismatch != self._mismatch:
+            self._mismatch = mismatch
+            # No warning: the letter may have waited on the broker since before an upgrade.
+            _log.info(mismatch.line("this site", "the sender of a letter"))
         if request := Request.of(envelope):
-            self._requests.receive(request, run)
-        elif earlier := StatisticsRequest.of(envelope):
-            answer_request(earlier, self._site, self._requests)
+            self._requests.receive(request, run, mismatch)
         elif self._proposal_handler is not None and (proposal := Proposal.of(envelope)):
-            self._proposal_handler.receive(proposal)
+            self._proposal_handler.receive(proposal, mismatch)
         elif self._proposal_handler is not None and (retraction := Retraction.of(envelope)):
             self._proposal_handler.retract(retraction)
-        else:
-            _log.info(f"ignored a letter of type {envelope.type}, which this release cannot read")
+        elif mismatch is None:
+            _log.info(f"ignored a letter of type {envelope.type}, which cannot be read")
 
     def _on_model_arrived(self, received: ReceivedModel, size: int) -> bool:
         """Returns True if the service should end."""
         model = received.model
         self._on_model(model, size)
-        if model.plan.assessed_by is not None:
-            return self._run_end.on_assessment(received, self._requests)
         self._membership.on_model(received)
         if self._proposal_handler is not None:
             self._proposal_handler.note_leader(model.run)

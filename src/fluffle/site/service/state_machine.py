@@ -10,7 +10,7 @@ refused        does not train the newest model, because of its policy or its log
 declined       lacks the task, an approval or its state, and has told the leader
 training       trains a version
 withheld       has trained the newest model, but the policy has not let the update leave
-measuring      measures a version of a run that is over
+measuring      measures the last version of a run that is over
 awaiting best  has the last version, and waits for the best one
 =============  =====================================================================================
 """
@@ -30,7 +30,7 @@ State = Literal[
 ]  # fmt: skip
 Event = Literal[
     "await list", "exclude", "validate", "admit", "refuse", "decline", "join", "accept", "train",
-    "answer", "withhold", "measure last", "assess", "await best", "end run",
+    "answer", "withhold", "measure last", "await best", "end run",
 ]  # fmt: skip
 
 
@@ -57,7 +57,6 @@ TRANSITIONS: Mapping[Event, Mapping[State, State]] = {
     "withhold": {"training": "withheld"},
     # A site that was never listed must end with its error, even if the run ends first.
     "measure last": _from_all("measuring", but=("unlisted",)),
-    "assess": _from_all("measuring", but=("unlisted",)),
     "await best": {state: "awaiting best" for state in get_args(State) if state != "unlisted"},
     "end run": _from_all("idle", but=("unlisted",)),
 }
@@ -76,7 +75,6 @@ ACTIVITIES: Mapping[Event, str] = {
     "answer": "waits for version {next_version} of run {run}",
     "withhold": "waits for version {next_version} of run {run}",
     "measure last": "measures the last version of run {run}",
-    "assess": "measures version {version} of run {run}",
     "end run": "waits for a run",
 }
 
@@ -95,13 +93,8 @@ class SiteStateMachine:
         #: In the state "declined": which leader was told, in which phase, and what.
         self._told: object = None
 
-    def move(
-        self, event: Event, model: GlobalModel, reason: str = "", version: int | None = None
-    ) -> bool:
-        """Apply an event that concerns this model. Returns False if the state ignores it.
-
-        version: the version to show, if it is not the model's.
-        """
+    def move(self, event: Event, model: GlobalModel, reason: str = "") -> bool:
+        """Apply an event that concerns this model. Returns False if the state ignores it."""
         after = TRANSITIONS[event].get(self.state)
         if after is None:
             return False
@@ -113,7 +106,7 @@ class SiteStateMachine:
         if event in ACTIVITIES:
             self.activity = ACTIVITIES[event].format(
                 run=model.run.run_id,
-                version=model.version if version is None else version,
+                version=model.version,
                 next_version=model.version + 1,
                 reason=reason.rstrip("."),
             )

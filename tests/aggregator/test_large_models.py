@@ -14,25 +14,13 @@ from tests.aggregator.scripted import Federation
 from tests.aggregator.scripted_sites import SiteFederation
 
 
-@pytest.mark.parametrize(("chosen", "whole_bytes"), [(None, MIB), (True, 16 * MIB)])
-def test_the_key_keeps_larger_models_whole(tmp_path, chosen, whole_bytes):
-    federation = Federation(tmp_path, transfer={"whole_models": chosen})
+def test_the_key_for_whole_models_warns_and_has_no_effect(tmp_path, said):
+    federation = Federation(tmp_path, transfer={"whole_models": True})
     federation.answer(1)
     model = federation.worker.newest_model()
-    assert not is_large(replace(model, content=bytes(whole_bytes)))
-    assert is_large(replace(model, content=bytes(whole_bytes + 1)))
-
-
-@pytest.mark.parametrize(("chosen", "in_parts"), [(None, False), (False, True)])
-def test_an_early_run_keeps_them_whole_unless_the_key_says_otherwise(tmp_path, chosen, in_parts):
-    Federation(tmp_path).die()
-    with closing(sqlite3.connect(tmp_path / "ledger.sqlite")) as db, db:
-        db.execute("DELETE FROM meta WHERE key = 'defaults_of'")
-    (tmp_path / "ledger.sha256").unlink()
-    federation = Federation(tmp_path, transfer={"whole_models": chosen})
-    federation.answer(1)
-    model = federation.worker.newest_model()
-    assert is_large(replace(model, content=bytes(16 * MIB))) == in_parts
+    assert not is_large(replace(model, content=bytes(MIB)))
+    assert is_large(replace(model, content=bytes(MIB + 1)))
+    assert any(line.startswith("transfer.whole_models has no effect") for line in said)
 
 
 @pytest.mark.parametrize(("strategy", "sends_more"), [("fedbuff", False), ("scaffold", True)])
@@ -60,3 +48,17 @@ def test_no_mailbox_gets_weights_while_a_site_is_withdrawn(tmp_path):
     run.start()
     assert is_in_parts_after("a")
     assert not is_in_parts_after("b")
+
+
+@pytest.mark.parametrize("tables", [{}, {"transfer": {"whole_models": True}}])
+def test_a_run_that_has_stored_the_key_continues_with_or_without_it(tmp_path, tables):
+    Federation(tmp_path).die()
+    with closing(sqlite3.connect(tmp_path / "ledger.sqlite")) as db, db:
+        db.execute(
+            "UPDATE meta SET value = json_set(value, '$.transfer', json(?)) WHERE key = ?",
+            ('{"whole_models": true}', "experiment"),
+        )
+    (tmp_path / "ledger.sha256").unlink()
+    federation = Federation(tmp_path, **tables)
+    federation.answer(1)
+    assert federation.worker.newest_model().model().run.epoch == 2
