@@ -61,8 +61,8 @@ class ArrayTask(Task):
         seeds_generators: Whether the global random generators of Python, NumPy, PyTorch and Keras
             get a seed for each call of the task. If the task uses them, only one thread calls it at
             a time. Sites never seed them.
-        corrects_mode: Whether Fluffle turns PyTorch's training mode off if ``evaluate`` forgets
-            ``model.eval()``. With False, there is no warning about the mode, either.
+        corrects_mode: Whether Fluffle refuses an ``evaluate`` that runs PyTorch's dropout or batch
+            normalisation in training mode. Set it to False if you want that mode.
     """
 
     _fluffle = TaskInternals(opens_files=True)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import runpy
 import time
 from pathlib import Path
 from typing import Any
@@ -41,55 +40,26 @@ def test_batch_normalisation_survives_a_server_with_momentum(
 
 
 def test_dropout_gives_one_model_with_any_slots(tmp_path: Path) -> None:
-    runs = [run(tmp_path / str(slots), "nn.Dropout(0.5)", slots=slots) for slots in (1, 2, 8)]
+    runs = [
+        run(tmp_path / str(slots), "nn.Dropout(0.5)", ".eval()", slots=slots) for slots in (1, 2, 8)
+    ]
     assert len({one.model["0.weight"].tobytes() for one in runs}) == 1
     assert len({one.loss for one in runs}) == 1
 
 
-@pytest.mark.nightly
-@pytest.mark.parametrize(
-    ("layer", "keys"),
-    [
-        ("nn.Dropout(0.7)", {"slots": 8}),
-        ("nn.BatchNorm2d(8)", {}),
-        ("nn.Dropout(0.7)", {"workers": 2}),
-    ],
-    ids=["dropout", "statistics", "processes"],
-)
-def test_a_forgotten_eval_gives_the_metrics_of_the_saved_model(
-    tmp_path: Path, layer: str, keys: dict[str, int]
-) -> None:
-    with pytest.warns(UserWarning, match=r"does not call model\.eval\(\)") as warned:
-        forgets = run(tmp_path / "forgets", layer, versions=12, **keys)
-    careful = run(tmp_path / "careful", layer, ".eval()", versions=12)
-    assert (forgets.loss, forgets.accuracy) == (careful.loss, careful.accuracy)
-    assert forgets.accuracy > 0.9
-    assert sum("model.eval()" in str(one.message) for one in warned) == 1
+@pytest.mark.parametrize("layer", ["nn.Dropout(0.7)", "nn.BatchNorm2d(8)"])
+def test_a_forgotten_eval_is_refused_before_the_run(tmp_path: Path, layer: str) -> None:
+    with pytest.raises(fl.UserError, match=r"Call model\.eval\(\)"):
+        run(tmp_path, layer)
+    assert not (tmp_path / "run/ledger.sqlite").exists()
 
 
-@pytest.mark.filterwarnings("ignore:evaluate")
-def test_a_forgotten_eval_is_corrected_beside_a_failing_client_and_in_a_continued_run(
-    tmp_path: Path,
-) -> None:
-    code = COPIED.replace("nn.ReLU()", "nn.BatchNorm2d(8), nn.Dropout(0.5), nn.ReLU()")
-    code = code.replace(
-        "        model, mine =", '        assert client != "3"\n        model, mine ='
-    )
-    (tmp_path / "my_task.py").write_text(code)
-    mine = runpy.run_path(str(tmp_path / "my_task.py"))
-    x, y = map(torch.from_numpy, mine["images"](2, 400))
-    for versions in (12, 24):
-        finished = fl.run(
-            task="my_task.py:MyTask", code=tmp_path, out=tmp_path / "run", clients=4, slots=4,
-            versions=versions, learning_rate=0.05, progress=False,
-        )  # fmt: skip
-        saved = mine["network"]().eval()
-        saved.load_state_dict({key: torch.tensor(one) for key, one in finished.model.items()})
-        loss = nn.functional.cross_entropy(saved(x), y).item()
-        assert finished.summary["versions"] == versions
-        assert finished.loss == pytest.approx(loss, rel=1e-4)
-        assert finished.accuracy > 0.9
-    assert [one["client"] for one in finished.summary["failed_clients"]] == ["3"]
+def test_a_task_may_want_training_mode(tmp_path: Path) -> None:
+    code = COPIED.replace("nn.ReLU()", "nn.Dropout(0.5), nn.ReLU()")
+    (tmp_path / "my_task.py").write_text(f"{code}\nMyTask.corrects_mode = False\n")
+    keys = {"clients": 2, "versions": 1, "clock": "virtual", "progress": False}
+    finished = fl.run(task="my_task.py:MyTask", code=tmp_path, out=tmp_path / "run", **keys)
+    assert finished.status == "finished"
 
 
 def task_with(state: dict[str, Any]) -> type[fl.ArrayTask]:

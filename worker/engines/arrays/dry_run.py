@@ -16,9 +16,8 @@ from fluffle.worker.engines.arrays.trainer import (
     NO_STRAGGLERS,
     accepted_arguments,
     begin_run,
+    evaluated,
     first_weights,
-    has_statistics,
-    make_evaluate,
 )
 from fluffle.worker.tasks.array_task import ArrayTask
 from fluffle.worker.tasks.named_arrays import own_arrays
@@ -68,8 +67,7 @@ def check(task: ArrayTask, experiment: Experiment) -> None:
     own = own_arrays(weights)
     _warn_about_unknown_statistics(task, own)
     wants = accepted_arguments(task.evaluate, version=0, state_of=lambda client: {})
-    evaluate = make_evaluate(task, shared, lambda: copy_tensors(own), wants, lambda: seed)
-    metrics = shared.mode.evaluated(evaluate, has_statistics(task, own))
+    metrics = evaluated(task, shared, copy_tensors(own), wants, lambda: seed)
     if metrics and all(name.startswith(VALIDATION) for name in metrics):
         raise UserError(
             "evaluate() returns only metrics of validation examples, such as "

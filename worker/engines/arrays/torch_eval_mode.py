@@ -1,77 +1,82 @@
-"""Turns PyTorch's training mode off if an ``ArrayTask`` forgets ``model.eval()`` in ``evaluate``.
+"""Refuses an ``evaluate`` of an ``ArrayTask`` that forgets PyTorch's ``model.eval()``.
 
-In training mode, dropout and batch normalisation give other metrics than the saved model has. But
-an evaluation may need that mode: to fine-tune, to measure statistics anew, or for other outputs.
-This shows only after the model's call, so such an evaluation is repeated with less correction.
+In training mode, dropout and batch normalisation give other metrics than the saved model has.
 """
 
 from __future__ import annotations
 
-import logging
-from collections.abc import Callable
+import sys
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
+from functools import lru_cache
+from inspect import isfunction
+from typing import Any
 
-from fluffle.base.global_random import has_torch
-from fluffle.base.logs import WarnOnce
 from fluffle.schemas import UserError
-from fluffle.worker.engines.arrays.torch_call_tracer import Calls, CallTracer
-
-_log = logging.getLogger(__name__)
-
-Metrics = dict[str, float]
 
 
-class EvaluationMode:
-    """Runs the evaluations of one task. All threads share this object."""
+@contextmanager
+def refusing_training_mode(has_statistics: bool) -> Iterator[None]:
+    """Raises: UserError if this thread has measured with a layer in training mode. An evaluation
+    may fine-tune first, so a call with gradients passes if a call in evaluation mode follows.
 
-    def __init__(self, corrects: bool, may_vary: bool = False) -> None:
-        """may_vary: whether later evaluations may call other models than the first one."""
-        self._watches = corrects
-        self._may_vary = may_vary
-        #: The calls that the last evaluation needed corrected.
-        self._calls: Calls = "without gradients"
-        self._warn = WarnOnce(_log, in_scripts=True)
+    has_statistics: whether the weights include running statistics. Without them, batch
+    normalisation needs those of the batch.
+    """
+    torch = sys.modules["torch"]
+    thread = threading.get_ident()
+    # torch.compile would trace the hook. PyTorch can tell since version 2.3.
+    is_compiling = getattr(getattr(torch, "compiler", None), "is_dynamo_compiling", bool)
+    #: By id, because some modules have no hash.
+    last_in_training: dict[int, Any] = {}
+    without_gradients: dict[int, Any] = {}
 
-    def evaluated(self, evaluate: Callable[[], Metrics], has_statistics: bool) -> Metrics:
-        """Returns the metrics of ``evaluate``, which may be called again.
+    def note(module: Any, inputs: object) -> None:
+        if is_compiling() or threading.get_ident() != thread:
+            return
+        is_compiled = type(module).__name__ in ("OptimizedModule", "RecursiveScriptModule")
+        for layer in module.modules() if is_compiled else [module]:
+            if not (getattr(layer, "training", False) and _depends_on_mode(layer)):
+                last_in_training.pop(id(layer), None)
+            elif torch.is_grad_enabled():
+                last_in_training[id(layer)] = layer
+            else:
+                without_gradients[id(layer)] = layer
 
-        has_statistics: whether the weights include running statistics.
-        """
-        if not (self._watches and has_torch()):
-            return evaluate()
-        watch = CallTracer(self._calls, has_statistics)
-        try:
-            metrics = watch.run(evaluate)
-            if (calls := _calls_after(watch)) != watch.calls:
-                watch = CallTracer(calls, has_statistics)
-                metrics = watch.run(evaluate)
-        except UserError:
-            if not watch.has_corrected:
-                raise
-            watch = CallTracer("none", has_statistics)
-            metrics = watch.run(evaluate)
-        self._calls = watch.calls
-        self._watches = self._may_vary or not watch.is_careful()
-        self._report(watch)
-        return metrics
-
-    def _report(self, watch: CallTracer) -> None:
-        if watch.has_corrected:
-            self._warn(
-                "evaluate() does not call model.eval(), so Fluffle turns training mode off. Call "
-                "model.eval() in evaluate(), or model.train() if you want training mode."
-            )
-        if layers := watch.layers_in_training():
-            self._warn(
-                f"evaluate() runs {' and '.join(layers)} in training mode, so its metrics are not "
-                "those of the saved model. Call model.eval() in evaluate(). If you want this, set "
+    with torch.nn.modules.module.register_module_forward_pre_hook(note):
+        yield
+    for layer in (without_gradients | last_in_training).values():
+        if has_statistics or not _tracks_statistics(layer):
+            raise UserError(
+                f"evaluate() runs {_name(layer)} in training mode, so its metrics are not those of "
+                "the saved model. Call model.eval() in evaluate(). If you want training mode, set "
                 "corrects_mode = False in the task."
             )
 
 
-def _calls_after(watch: CallTracer) -> Calls:
-    """Returns the calls that should have been corrected in this evaluation."""
-    if watch.calls == "none" or watch.measures_statistics:
-        return "none"
-    if watch.uses_gradients:
-        return "without gradients"
-    return "all" if watch.has_gradients else watch.calls
+def _name(layer: Any) -> str:
+    return getattr(layer, "original_name", type(layer).__name__)  # a script has the first
+
+
+def _tracks_statistics(layer: Any) -> bool:
+    return bool(getattr(layer, "track_running_stats", False))
+
+
+def _depends_on_mode(layer: Any) -> bool:
+    # Dropout layers call their rate p. Recurrent and attention layers call it dropout.
+    rate = getattr(layer, "p" if "Dropout" in _name(layer) else "dropout", 0.0)
+    drops = isinstance(rate, float) and rate > 0
+    kind: type = type(layer)
+    return drops or _tracks_statistics(layer) or _reads_mode(kind)
+
+
+@lru_cache(maxsize=1024)
+def _reads_mode(kind: type) -> bool:
+    """Returns whether a class from outside PyTorch reads ``self.training``, as for
+    ``functional.dropout``.
+    """
+    own = (one for one in kind.__mro__ if one.__module__.partition(".")[0] != "torch")
+    members = (member for one in own for member in vars(one).values())
+    functions = (getattr(member, "__wrapped__", member) for member in members)
+    return any("training" in one.__code__.co_names for one in functions if isfunction(one))

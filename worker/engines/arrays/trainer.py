@@ -8,12 +8,14 @@ import math
 import threading
 import time
 from collections.abc import Callable, Mapping
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import Any
 
 import numpy as np
 
+from fluffle.base.global_random import has_torch
 from fluffle.base.logs import WarnOnce
 from fluffle.schemas import Plan, Tensors, UserError
 from fluffle.schemas.messages import VALIDATION
@@ -34,7 +36,7 @@ from fluffle.schemas.wire.field_types import is_site
 from fluffle.worker.checks.missing_values import check_finite
 from fluffle.worker.data.nested_arrays import count_examples
 from fluffle.worker.engines.arrays.seeding import Seeding
-from fluffle.worker.engines.arrays.torch_eval_mode import EvaluationMode
+from fluffle.worker.engines.arrays.torch_eval_mode import refusing_training_mode
 from fluffle.worker.tasks.array_task import ArrayTask
 from fluffle.worker.tasks.earlier import users_arguments
 from fluffle.worker.tasks.named_arrays import (
@@ -76,7 +78,6 @@ class _Shared:
 
     keys: TrainingKeys
     seeding: Seeding
-    mode: EvaluationMode
     warn: WarnOnce = field(default_factory=lambda: WarnOnce(_log, in_scripts=True))
 
 
@@ -89,8 +90,7 @@ def begin_run(task: ArrayTask, training: TrainingTable) -> _Shared:
             f"Fluffle sets the argument epochs of {type(task).__name__}.train (training.epochs)."
         )
     keys = TrainingKeys(training, arguments)
-    may_vary = bool(accepted_arguments(task.evaluate, version=0, state_of=None))
-    shared = _Shared(keys, Seeding(task), EvaluationMode(task.corrects_mode, may_vary))
+    shared = _Shared(keys, Seeding(task))
     vars(task)["_of_run"] = shared
     task.training = keys.outside_turns
     return shared
@@ -129,7 +129,6 @@ class ArrayTrainer:
         self._spec = spec(arrays)
         stated = stated_statistics(arrays, task.running_statistics)
         self._statistics = named_statistics(arrays) | stated
-        self._has_statistics = has_statistics(task, arrays)
         check_message_size(
             {tensor_name("trainable", key): found for key, found in self._spec.items()}
         )
@@ -242,10 +241,7 @@ class ArrayTrainer:
                 raise UserError("the task's evaluate() has no argument test_indices=slice(None)")
         streams = RandomStreams(self._plan.seed, "", 0, scope.version)
         seed = None if scope.at_site else lambda: _seed_of(streams)
-        evaluate = make_evaluate(
-            self._task, self._shared, lambda: self._to_task_arrays(weights), wants, seed
-        )
-        metrics = self._shared.mode.evaluated(evaluate, self._has_statistics)
+        metrics = evaluated(self._task, self._shared, self._to_task_arrays(weights), wants, seed)
         decides = {name: value for name, value in metrics.items() if name.startswith(VALIDATION)}
         if decides and not scope.test:
             return decides, 0
@@ -345,29 +341,22 @@ class ArrayTrainer:
         return array.astype(DTYPES[dtype], copy=False)
 
 
-def has_statistics(task: ArrayTask, arrays: Tensors) -> bool:
-    """Returns whether running statistics are among these first weights of the task."""
-    return bool(task.running_statistics or statistics_in(arrays))
-
-
-def make_evaluate(
+def evaluated(
     task: ArrayTask,
     shared: _Shared,
-    arrays: Callable[[], dict[str, Any]],
+    arrays: dict[str, Any],
     wants: Mapping[str, Any],
     seed: Callable[[], int] | None,
-) -> Callable[[], dict[str, float]]:
-    """Returns a function that calls the task's ``evaluate``, and may raise a UserError.
+) -> dict[str, float]:
+    """Returns the metrics of the task's ``evaluate``. Raises: UserError if it fails.
 
-    arrays: returns copies of the weights. wants: the optional arguments of ``evaluate``.
+    arrays: copies of the weights. wants: the optional arguments of ``evaluate``.
     """
-
-    def evaluate() -> dict[str, float]:
-        own = arrays()
-        with shared.seeding.calling("evaluate", seed), users_code(task):
-            return numeric_metrics(task.evaluate(own, **wants), "evaluate()")
-
-    return evaluate
+    mode: AbstractContextManager[None] = nullcontext()
+    if task.corrects_mode and has_torch():
+        mode = refusing_training_mode(bool(task.running_statistics or statistics_in(arrays)))
+    with shared.seeding.calling("evaluate", seed), users_code(task), mode:
+        return numeric_metrics(task.evaluate(arrays, **wants), "evaluate()")
 
 
 def first_weights(task: ArrayTask, seed: int) -> Tensors:
