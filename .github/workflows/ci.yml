@@ -33,7 +33,7 @@ jobs:
     steps:
       - uses: actions/checkout@v6
         with:
-          fetch-depth: 0 # some tests run earlier releases
+          fetch-depth: 0 # some tests run the previous release
       - uses: ./.github/stages
         with:
           python: ${{ matrix.python }}
