@@ -19,7 +19,6 @@ from fluffle.base.errors import UserError
 from fluffle.base.imports import gc_disabled
 from fluffle.broker.admin.private_server import find_server
 from fluffle.worker.engines import onednn
-from fluffle.worker.engines.lean_import import lean
 from tests import collection, left_out, record
 from tests.left_out import Lack
 from tests.node import Node
@@ -65,11 +64,11 @@ def pytest_addoption(pluginmanager: pytest.PytestPluginManager) -> None:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_collection() -> Generator[None, object, object]:
-    """Import the tests faster: without packages that TensorFlow does not need, and without looking
-    for garbage. What is there then stays, so nobody looks for garbage there later.
+    """Import the tests faster, without looking for garbage. What is there then stays, so nobody
+    looks for garbage there later.
     """
     gc.freeze()
-    with gc_disabled(), lean():
+    with gc_disabled():
         return (yield)
 
 

@@ -5,12 +5,12 @@ from importlib import import_module
 
 import typer.main
 
-from fluffle.worker.engines.lean_import import lean
+from fluffle.base.imports import gc_disabled
 
 # Set the same variables as configure(), which itself would start TensorFlow and prevent forking.
 os.environ["TF_CPP_MIN_LOG_LEVEL"] = "2"
 os.environ["KERAS_BACKEND"] = "tensorflow"
-with lean():
+with gc_disabled():
     import_module("keras")
 
 # Build the models of all tables in advance, which takes a third of a second.

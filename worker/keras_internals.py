@@ -5,6 +5,7 @@ This module does not import Keras.
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
@@ -13,18 +14,15 @@ from fluffle.worker.type_aliases import LossOrMetric, Tensor, Variable
 if TYPE_CHECKING:
     import keras
 
-#: Modules of Keras, each with an optional package that it imports although training does not
-#: need it.
-OPTIONAL_IMPORTS = {
-    "keras.src.callbacks.orbax_checkpoint": "jax",
-    "keras.src.saving.file_editor": "IPython",
-    "keras.src.trainers.data_adapters.array_slicing": "pandas",
-    "keras.src.utils.audio_dataset_utils": "scipy",
-    "keras.src.visualization.plot_bounding_box_gallery": "matplotlib",
-    "keras.src.visualization.plot_image_gallery": "matplotlib",
-}
-#: The module whose attribute ``tensorflow`` tells Keras whether TensorFlow is available.
-LAZY_MODULES = "keras.src.utils.module_utils"
+
+def hide_tensorflow() -> None:
+    """Until other code imports TensorFlow, make Keras believe that it is missing. On JAX, Keras
+    would otherwise import it to set seeds and to save a model, which takes over 400 MB.
+    """
+    from keras.src.utils.module_utils import tensorflow as lazy
+
+    is_imported = property(lambda self: self.name in sys.modules)
+    lazy.__class__ = type("TensorFlow", (type(lazy),), {"available": is_imported})
 
 
 def layers_of(model: keras.Model) -> Sequence[keras.Layer]:

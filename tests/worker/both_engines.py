@@ -41,7 +41,6 @@ DEEPER: dict[str, tuple[str, dict[str, Any], bool]] = {
     "adamw": ("dense", {"optimizer": "AdamW", "optimizer_parameters": {"clipnorm": 0.1}}, False),
     "weights": ("weighted", {"batch_size": 5}, True),
     "int weights": ("counting", {}, False),
-    "blocks of steps": ("wide", {"batch_size": 5}, True),
     "recurrent": ("recurrent", {"optimizer": "adam"}, False),
     "sequences, short batches": ("sequence", {"batch_size": 5}, True),
     "convolutions, short batches": ("convolving", {"batch_size": 5}, True),
@@ -97,9 +96,6 @@ class Toy(Task):
 
         i = keras.Input((6,))
         inner = layers.Dense(5, "tanh", kernel_regularizer="l2")(i)
-        if self.kind == "wide":
-            many = layers.Reshape((225, 40))(layers.Dense(9000, "tanh")(i))
-            inner = layers.GlobalAveragePooling1D()(many)
         if self.kind == "normalised":
             inner = layers.BatchNormalization()(inner)
         if self.kind == "recurrent":

@@ -17,6 +17,7 @@ from importlib.machinery import ModuleSpec
 from types import ModuleType
 
 from fluffle.base.cores import cores
+from fluffle.base.imports import gc_disabled
 from fluffle.base.sizes import MIB
 from fluffle.plugins.registry import FOLDER
 from fluffle.schemas import UserError
@@ -24,9 +25,9 @@ from fluffle.worker.engines import onednn
 from fluffle.worker.engines.device_choice import say_device
 from fluffle.worker.engines.installed import NotInstalled
 from fluffle.worker.engines.interface import ENGINE
-from fluffle.worker.engines.lean_import import lean
 from fluffle.worker.engines.registry import DEFAULT, ENGINES, expected_engine
 from fluffle.worker.engines.tensorflow_log_filter import log_level, quiet_stderr
+from fluffle.worker.keras_internals import hide_tensorflow
 
 #: The numbers of two ``mallopt`` parameters: the free memory to keep, and the smallest block with
 #: its own mapping.
@@ -145,6 +146,8 @@ def _pin_keras(engine: str) -> None:
             f"this process uses Keras with the backend {keras.config.backend()}, but clients "
             f"train on {engine}. Set KERAS_BACKEND={engine} before you import keras."
         )
+    if engine != "tensorflow":
+        hide_tensorflow()
     # If the policy differs from floatx, the user has set one.
     if keras.config.dtype_policy().name == keras.config.floatx():
         keras.config.set_dtype_policy("float32")
@@ -182,7 +185,7 @@ class _OnImport(MetaPathFinder):
             def exec_module(module: ModuleType) -> None:
                 if name == "tensorflow":
                     onednn.before_import()
-                with quiet_stderr(), lean():
+                with quiet_stderr(), gc_disabled():
                     execute(module)
                 if self in sys.meta_path:
                     sys.meta_path.remove(self)

@@ -17,9 +17,7 @@ from fluffle.worker.tasks.built_in.keras_tasks import DigitsLr
 pytestmark = [pytest.mark.tensorflow, pytest.mark.slow]
 
 SCRIPT = """
-from fluffle.worker.engines.lean_import import lean
-with lean():
-    import tensorflow as tf
+import tensorflow as tf
 from fluffle.worker.engines.tensorflow.cpu_execution import Execution
 
 x, w = tf.ones([8, 4]), tf.Variable(tf.ones([4, 4]))

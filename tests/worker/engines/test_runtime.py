@@ -20,7 +20,7 @@ def test_a_training_has_one_core_and_configuring_twice_changes_nothing() -> None
     # When TensorFlow is configured twice, and computes with a dtype that oneDNN lacks
     done = run(
         "from fluffle.worker.engines.runtime import configure; configure(3); configure(1)\n"
-        "import gc, sys, tensorflow as tf, keras; assert 'jax' not in sys.modules\n"
+        "import gc, tensorflow as tf, keras\n"
         "assert gc.isenabled(); t = tf.config.threading\n"
         "tf.function(tf.transpose, autograph=False)(tf.ones([2, 2], tf.int32))\n"
         "print(t.get_intra_op_parallelism_threads(), t.get_inter_op_parallelism_threads() >= 3)"
@@ -49,31 +49,16 @@ def test_tensorflow_that_was_in_use_before_goes_on_as_it_is(threads: str, said: 
     assert done.stdout.count("Other code in this process used TensorFlow") == bool(said)
 
 
-@pytest.mark.nightly
-def test_what_keras_looks_for_in_passing_is_imported_when_it_is_used(tmp_path: Path) -> None:
+@pytest.mark.slow
+def test_keras_on_jax_does_not_import_tensorflow(tmp_path: Path) -> None:
     pytest.importorskip("jax", reason="the extra jax is not installed")
-    # Given a process of ours that has imported Keras, and nothing that it has no use for
     done = run(
-        "import gc, sys; from fluffle.worker.engines.runtime import configure; configure(1)\n"
-        "import keras, numpy as np, tensorflow as tf\n"
-        "extras = 'IPython', 'jax', 'matplotlib', 'pandas', 'scipy'\n"
-        "print([name for name in extras if name in sys.modules])\n"
-        # When somebody's code in it uses them, and rare parts of TensorFlow
-        "print('Checkpoint' in dir(tf.train), 'RNNCellDropoutWrapper' in dir(tf.nn))\n"
-        "print(tf.lite.Optimize.DEFAULT.name, gc.isenabled())\n"
-        "import jax; print(int(jax.numpy.ones(2).sum()))\n"
-        "import pandas as pd; x = pd.DataFrame({'a': [1.0, 2.0]})\n"
+        "import sys; from fluffle.worker.engines.runtime import configure; configure(1, 'jax')\n"
+        "import keras; keras.utils.set_random_seed(0)\n"
         "model = keras.Sequential([keras.Input((1,)), keras.layers.Dense(1)])\n"
-        "print(model.predict(x, verbose=0).shape)\n"
-        "images = np.zeros((1, 4, 4, 3), 'float32')\n"
-        "draw = keras.visualization.plot_image_gallery\n"
-        f"draw(images, rows=1, cols=1, path={str(tmp_path / 'a.png')!r})"
+        f"model.save({str(tmp_path / 'model.keras')!r}); print('tensorflow' in sys.modules)"
     )
-    # Then they are there
-    assert done.stdout.splitlines() == ["[]", "True True", "DEFAULT True", "2", "(2, 1)"], (
-        done.stderr
-    )
-    assert (tmp_path / "a.png").stat().st_size > 0
+    assert done.stdout.split() == ["False"], done.stderr
 
 
 @pytest.mark.parametrize(

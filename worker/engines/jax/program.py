@@ -22,9 +22,8 @@ import numpy as np
 from fluffle.schemas.tables.training import TrainingTable
 from fluffle.worker.data.nested_arrays import map_structure, targets_or_none
 from fluffle.worker.engines.jax.convolution_rewrite import with_fast_convolutions
-from fluffle.worker.engines.jax.first_layer import Carry, StepBlock, first_layer, scan_rows
 from fluffle.worker.engines.jax.step_layout import Shape, StepLayout
-from fluffle.worker.engines.jax.support_checks import convolves_on_cpu, is_plain_sgd
+from fluffle.worker.engines.jax.support_checks import convolves_on_cpu
 from fluffle.worker.keras_internals import clear_losses, learning_rate_of
 from fluffle.worker.tasks.keras.sample_weights import broadcast_weights
 from fluffle.worker.training.algorithms.base import Algorithm, Batch, Context
@@ -47,6 +46,18 @@ class StepExamples(NamedTuple):
     mask: Any
     #: The number of indices that count.
     count: Any
+
+
+class Carry(NamedTuple):
+    """The values that each step passes to the next step."""
+
+    weights: Values
+    others: Values
+    metrics: Values
+    #: The sum of the examples' losses.
+    loss: Any
+    #: The optimizer's state.
+    slots: Sequence[Any]
 
 
 class Program:
@@ -81,7 +92,6 @@ class Program:
         #: of this parameter.
         self._copies = build(optimizer, self._parameters)
         self._alone = convolves_on_cpu(model)
-        self._plain = is_plain_sgd(table, algorithm, model)
         self._metrics = list(model.metrics_variables)
         model.reset_metrics()
         self._zero = [jnp.asarray(v.value) for v in self._metrics]
@@ -120,16 +130,13 @@ class Program:
                 layout, rates, measured = xs
                 step = partial(self._step, stage, (base, given), measured)
 
-                def row(carry: Carry, xs: StepBlock) -> Carry:
+                def row(carry: Carry, xs: Any) -> Carry:
                     indices, count, rate = xs
                     return step(carry, _row(shape, data, indices, count), rate)
 
                 if shape.rows:
-                    rows = StepBlock(layout.indices, layout.counts, rates[: shape.rows])
-                    found = self._in_blocks(shape, data, measured, carry, rows)
-                    carry = found or scan_rows(
-                        row, carry, rows, _filled_row_count(shape, layout.counts)
-                    )
+                    rows = layout.indices, layout.counts, rates[: shape.rows]
+                    carry = _scan_rows(row, carry, rows, _filled_row_count(shape, layout.counts))
                 if shape.rest:
                     rest = StepExamples(data, layout.rest, None, shape.rest)
                     after = step(carry, rest, rates[-1])
@@ -146,7 +153,7 @@ class Program:
                 mine = xs if end - start == shape.epochs else jax.tree.map(itemgetter(part), xs)
                 before = carry
                 start = end
-                carry = scan_rows(partial(epoch, stage=stage), carry, mine)
+                carry = _scan_rows(partial(epoch, stage=stage), carry, mine)
                 carry = self._restore_frozen(stage, before, carry)
             weights = self._final_weights(carry.weights, carry.slots)
             found = self._results(carry.metrics, carry.loss / _examples(shape, layout))
@@ -208,24 +215,6 @@ class Program:
             return self._results(metrics, loss / _examples(shape, layout))
 
         return jax.jit(measure)
-
-    def _in_blocks(
-        self, shape: Shape, data: Any, measured: Any, carry: Carry, rows: StepBlock
-    ) -> Carry | None:
-        """Run the steps of an epoch in blocks, with ``first_layer``. Returns the new carry, or None
-        if the model has no suitable first layer.
-        """
-        if not self._plain:
-            return None
-
-        def loss(weights: Values, state: Any, taken: Any) -> Any:
-            others, metrics = state
-            return self._loss(True, None, weights, others, metrics, taken)
-
-        batch_of = partial(_row, shape, data)
-        first = batch_of(rows.indices[0], rows.counts[0])
-        layer = first_layer(loss, carry.weights, (carry.others, carry.metrics), first, shape)
-        return None if layer is None else layer.train(carry, rows, shape, batch_of, measured)
 
     def _restore_frozen(self, stage: Stage, before: Carry, after: Carry) -> Carry:
         """Returns the values in ``after``. But if this stage does not train a weight, the weight
@@ -432,7 +421,27 @@ def _over_rows(
 
     counts = layout.counts[0]
     if shape.rows:
-        carry = scan_rows(row, carry, (layout.indices[0], counts), _filled_row_count(shape, counts))
+        carry = _scan_rows(
+            row, carry, (layout.indices[0], counts), _filled_row_count(shape, counts)
+        )
     if shape.rest:
         carry = step(carry, StepExamples(data, layout.rest[0], None, shape.rest))
     return carry
+
+
+def _scan_rows(step: Callable[[C, Any], C], carry: C, rows: Any, taken: Any = None) -> C:
+    """Run ``step(carry, row)`` for each row; returns the last ``carry``.
+
+    In a loop, each lane needs its own copy of the initial values. So a single row is run without a
+    loop.
+    taken: the number of rows to run, if it is not fixed when the program is compiled.
+    """
+    if taken is not None:
+        found: C = jax.lax.fori_loop(
+            0, taken, lambda i, carry: step(carry, jax.tree.map(lambda a: a[i], rows)), carry
+        )
+        return found
+    if len(jax.tree.leaves(rows)[0]) == 1:
+        return step(carry, jax.tree.map(lambda a: a[0], rows))
+    found = jax.lax.scan(lambda carry, row: (step(carry, row), None), carry, rows)[0]
+    return found

@@ -12,7 +12,6 @@ import jax
 import keras
 
 from fluffle.schemas import Plan, UserError
-from fluffle.schemas.tables.training import TrainingTable
 from fluffle.worker.data.nested_arrays import map_structure
 from fluffle.worker.keras_internals import layers_of
 from fluffle.worker.tasks.array_task import ArrayTask
@@ -129,19 +128,6 @@ def is_slower(model: keras.Model) -> bool:
 
 def _convolves(model: keras.Model) -> bool:
     return any("Conv" in type(layer).__name__ for layer in layers_of(model))
-
-
-def is_plain_sgd(table: TrainingTable, algorithm: Algorithm, model: keras.Model) -> bool:
-    """Returns whether each step is plain SGD: w - rate x gradient of the task's loss."""
-    own = type(algorithm)
-    plain = Algorithm
-    return (
-        table.optimizer.lower() == "sgd"
-        and not (table.momentum or table.optimizer_parameters or table.micro_batch_size)
-        and (own.loss, own.gradients, own.phases) == (plain.loss, plain.gradients, plain.phases)
-        and all(v.constraint is None for v in model.trainable_variables)
-        and not _convolves(model)
-    )
 
 
 def decides_alone(task: Task, model: keras.Model) -> bool:

@@ -11,9 +11,6 @@ from typing import Any
 
 from fluffle.worker.type_aliases import Graph, Tensor
 
-#: Modules of TensorFlow, each with an optional package that it imports although training does not
-#: need it.
-OPTIONAL_IMPORTS = {"tensorflow.lite.python.util": "jax"}
 #: With these attributes, TensorFlow calls a function, and does not copy it into its caller's graph.
 NOT_INLINED = {"_noinline": True}
 
