@@ -6,6 +6,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
+from matplotlib.figure import Figure
 from typer.testing import CliRunner
 
 from fluffle.commands.app import app
@@ -67,6 +68,20 @@ def test_what_was_written_before_is_written_again(
     for _ in range(2):
         done = CliRunner().invoke(app, ("export", "run", "--format", "csv", "--out", "a.csv"))
         assert done.exit_code == 0, done.exception
+
+
+@pytest.mark.slow
+def test_a_report_replaces_its_figures_but_none_that_the_user_has_made(tmp_path: Path) -> None:
+    words = ["report", str(write_run(tmp_path / "run"))]
+    for _ in range(2):
+        assert CliRunner().invoke(app, words).exit_code == 0
+    for kind in ("svg", "pdf"):
+        file = min(tmp_path.glob(f"run/report/*.{kind}"))
+        Figure().savefig(file)
+        before = contents(tmp_path)
+        assert f"{file} already exists" in str(CliRunner().invoke(app, words).exception)
+        assert contents(tmp_path) == before
+        file.unlink()
 
 
 def test_a_certificate_replaces_only_an_earlier_one_of_its_site(

@@ -40,8 +40,9 @@ class Pain(fl.ArrayTask):
 """
 EXPERIMENT = "[task]\nname = 'task.py:Pain'\nclients = 3\n[experiment]\nversions = 2\n"
 WRITERS = {
-    ".csv": ("export run --format csv",),
+    ".csv": ("export run --format csv", "results run", "study table run"),
     ".npz": ("export run",),
+    ".json": ("results run --format json",),
 }
 
 
@@ -117,6 +118,8 @@ def test_a_file_beside_the_named_one_is_kept(name):
 
 
 def test_python_keeps_the_inputs_of_a_sweep_and_of_a_prediction():
+    with pytest.raises(UserError, match="is an input"):
+        fl.sweep("experiment.toml", out="sweep", progress=False).save_table("pain.csv")
     Path("new.csv").write_text(TABLE)
     with pytest.raises(UserError):  # this task cannot predict
         fl.load("run").predict("new.csv")

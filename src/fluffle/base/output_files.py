@@ -81,21 +81,3 @@ def _check_is_no_input(path: Path, inputs: Iterable[Path]) -> None:
                     f"{path} {'holds' if is_folder else 'is'} an input, which Fluffle never "
                     "replaces. Choose another name. Nothing was changed."
                 )
-
-
-def check_output_folder(folder: Path, files: Collection[str], page: str, ours: str) -> None:
-    """Raises: UserError if a report in this folder would replace a file that is not from a report.
-
-    page: the name of the report's page. ours: a text near the top of every such page.
-    """
-    try:
-        with (folder / page).open("rb") as file:
-            known = ours.encode() in file.read(4096)
-    except OSError:
-        known = False
-    found = next((name for name in (page, *files) if (folder / name).exists()), None)
-    if found is not None and not known:
-        raise UserError(
-            f"{folder / found} already exists and is not from an earlier report. Choose another "
-            "--out, or move the file. Nothing was changed."
-        )

@@ -44,6 +44,7 @@ def results(
     """
     from fluffle.base.logs import redirect_logs, to_stderr
     from fluffle.results.completion import only_finished
+    from fluffle.results.run_inputs import inputs_of
     from fluffle.run_object import Run
     from fluffle.sweeps import results as made
     from fluffle.tabular.formats import (
@@ -87,7 +88,7 @@ def results(
     if over_seeds:
         rows = made.over_seeds(rows, made.settings_in(rows))
     if out is not None:
-        check_output_file(out, [SUFFIXES[kind]], "--out")
+        check_output_file(out, [SUFFIXES[kind]], "--out", inputs_of(made.run_folders(folders), out))
     wanted = [name.strip() for name in columns.split(",")] if columns else []
     text = made.write_rows(
         rows, kind, out, wanted=wanted, target=target, caption=text_of, deciding=deciding

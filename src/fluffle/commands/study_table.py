@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from fluffle.base.errors import UserError, printable, requires_extra
-from fluffle.base.output_files import check_output_file, explain_os_errors
+from fluffle.base.output_files import check_output_file, check_own_file, explain_os_errors
 from fluffle.commands import options
 
 if TYPE_CHECKING:
@@ -59,6 +59,7 @@ def table(
     from fluffle.organiser.study_table.model_selection import choices_among
     from fluffle.organiser.study_table.rows import StudyResult
     from fluffle.results.completion import only_finished
+    from fluffle.results.run_inputs import inputs_of
     from fluffle.schemas.tables.participation import SITE_NAME
     from fluffle.sweeps.plan import is_sweep
     from fluffle.sweeps.results import planned_folders, run_folders
@@ -73,7 +74,8 @@ def table(
     kind = kind or FORMAT_BY_SUFFIX.get(out.suffix if out else "", "markdown")
     check_format(kind)
     if out is not None:
-        check_output_file(out, [SUFFIXES[kind]], "--out")
+        inputs = inputs_of(run_folders(folders), out, data)
+        check_output_file(out, [SUFFIXES[kind]], "--out", inputs)
     for name in validator or ():
         if not re.fullmatch(SITE_NAME, name):
             raise UserError(f"--validator {name}: give one site's name, and repeat the option")
@@ -169,6 +171,7 @@ def _write_patients(tables: Sequence[PatientTable], kind: str, folder: Path) -> 
                 _log.warning(difference)
             file = folder / f"{one.name}{SUFFIXES[kind]}"
             try:
+                check_own_file(file, lambda content: b"trained" in content)  # one of its columns
                 folder.mkdir(exist_ok=True)
                 export_rows(one.rows(), kind, file)
                 _log.info(f"the table of patients is in {file}")

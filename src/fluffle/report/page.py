@@ -13,7 +13,7 @@ from jinja2 import Environment, PackageLoader, StrictUndefined
 from markupsafe import Markup
 
 from fluffle.base.logs import warn
-from fluffle.base.output_files import check_output_folder, explain_os_errors
+from fluffle.base.output_files import check_own_file, explain_os_errors
 from fluffle.monitor.machine_table import machine_table, machine_warnings
 from fluffle.monitor.site_table import site_table
 from fluffle.organiser.patient_table.table import PatientTable
@@ -35,7 +35,7 @@ from fluffle.report.series import (
     series_of,
 )
 from fluffle.report.study_figures import figures_of, save_study_figures
-from fluffle.report.style import RC, EmptyFigure, inline, save
+from fluffle.report.style import RC, EmptyFigure, check_figure_files, inline, save
 from fluffle.report.tuned_values import tuning_caption
 from fluffle.results.code_variants import differing_tests_warning
 from fluffle.results.result_scope import comparison_caveats
@@ -49,10 +49,6 @@ _log = logging.getLogger(__name__)
 PAGE = "report.html"
 #: The end of the title in all pages that Fluffle writes.
 _OURS = ": Fluffle report</title>"
-_UNFINISHED = (
-    f"<!doctype html><title>Unfinished{_OURS}<p>This report is unfinished. Run fluffle report "
-    "again.\n"
-)
 #: The largest number of series in figures that need a panel for each.
 _PANELS = 4
 #: The largest number of rows in a table by machine.
@@ -80,13 +76,12 @@ def write_report(
         runs = rename_runs(runs, names)
     studies = _studies(folders)
     drawn = [one.name for one in PICTURES] + [n for one in studies for n in figures_of(one)]
-    figures = [f"{name}.{kind}" for name in drawn for kind in ("svg", "pdf")]
-    check_output_folder(out, [*figures, INTERACTIVE], PAGE, _OURS)
+    check_figure_files(out, drawn)
+    for name in (PAGE, INTERACTIVE):
+        check_own_file(out / name, lambda content: _OURS.encode() in content)
     with explain_os_errors(f"write the report to {out}"):
         out.mkdir(parents=True, exist_ok=True)
         page = out / PAGE
-        if not page.exists():  # marks the folder as a report's, even if this process is interrupted
-            page.write_text(_UNFINISHED, encoding="utf-8")
         sections, left_out = _draw(runs, out)
         moving = write_interactive(runs, _title(runs), out)
         parts = [_study_part(one, out) for one in studies]

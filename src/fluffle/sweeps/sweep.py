@@ -16,6 +16,7 @@ from fluffle.aggregator.run_context import RunContext
 from fluffle.base import logs
 from fluffle.base.durations import seconds_of
 from fluffle.base.errors import OneLine
+from fluffle.base.output_files import check_output_file
 from fluffle.config.python_arguments import Source
 from fluffle.config.task_defaults import Folders
 from fluffle.plugins.user_code import forget_changed
@@ -25,6 +26,7 @@ from fluffle.results.completion import completions, only_finished
 from fluffle.results.missing_libraries import warn_of_missing
 from fluffle.results.paper_tables import MEASURED_ON, NAME, STOPPED_AT, TRAINED_AS
 from fluffle.results.run_folders import new_folder
+from fluffle.results.run_inputs import inputs_of
 from fluffle.run_object import Run
 from fluffle.runner.placement import CLOCKS
 from fluffle.schemas import UserError
@@ -322,6 +324,8 @@ class Sweep:
         rows, note = self._finished_rows(target)
         if not rows:
             raise UserError(f"{self.folder} has no results yet: no run has finished")
+        inputs = inputs_of(results.run_folders([self.folder]), path)
+        check_output_file(path, [path.suffix], "The path", inputs)
         results.warn_of_unlike(rows)
         if caption is None:
             first = Run(self.folder / rows[0]["run"])
