@@ -12,6 +12,7 @@ import json
 from collections.abc import Sequence
 
 from fluffle.aggregator.coordinator.site_metric_means import LAG
+from fluffle.aggregator.ledger.disk import explain_write_errors
 from fluffle.aggregator.ledger.reader import LedgerReader
 from fluffle.aggregator.strategies.evaluation_score import score_of
 from fluffle.base.sizes import MIB
@@ -53,7 +54,8 @@ def awaited_files(ledger: LedgerReader, every_updates: int) -> set[str]:
         return set()
     newest = ledger.latest_version()
     ((evaluated,),) = ledger.query("SELECT COALESCE(MAX(version), -1) FROM evaluations")
-    size = (ledger.store.folder / ledger.file_of(newest)).stat().st_size
+    with explain_write_errors(ledger.folder):  # somebody may have deleted it
+        size = (ledger.store.folder / ledger.file_of(newest)).stat().st_size
     room = max(AWAITED, min(_AWAITED_IF_SMALL, _AWAITED_BYTES // size))
     versions = [version for _, version in reversed(_announced(ledger))]
     first = evaluated + 1

@@ -21,7 +21,7 @@ import fluffle as fl
 from fluffle.aggregator.ledger.summary import summarise
 from fluffle.aggregator.ledger.writer import Ledger
 from fluffle.commands.app import app
-from fluffle.report import client_figures, figures, tables
+from fluffle.report import client_figures, figures, style, tables
 from fluffle.report.costs import cost_at_version, target_of, version_at_target, worker_hours
 from fluffle.report.curves import by_client, progress
 from fluffle.report.entry_points import plot
@@ -475,7 +475,7 @@ def test_a_report_that_was_interrupted_is_written_again(
 ) -> None:
     # Given a report that somebody interrupted when its first figure was drawn
     def interrupted(runs: list[RunData], out: Path) -> None:
-        (out / "staleness.svg").write_text("<svg/>")
+        style.save(style.NotebookFigure(), out, "staleness")
         raise KeyboardInterrupt
 
     folder = write_run(tmp_path / "run")
