@@ -437,7 +437,7 @@ def test_parts_and_a_notice_that_are_sent_again_give_no_second_update(leader, fa
 def test_a_model_that_the_server_refuses_whole_travels_in_parts(
     fragile, federation, ports, monkeypatch
 ):
-    monkeypatch.setattr("fluffle.broker.parts.LARGE_BYTES", 2**24)  # above the server's limit
+    monkeypatch.setattr("fluffle.broker.parts.LARGE_FOR_SITES_BYTES", 2**24)
     model = version(1)
     assert not is_large(model)
     broker = RabbitMQBroker(fragile.url, federation)

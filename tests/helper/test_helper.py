@@ -8,6 +8,7 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import closing
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
@@ -29,6 +30,7 @@ from fluffle.schemas.secure_masks import (
     sign,
     signer_key,
 )
+from fluffle.schemas.wire.protocol import Mismatch
 from tests.helper.helped import EXPERIMENT, EXPERIMENT_TABLES, Helped
 
 WORDS = 7
@@ -201,11 +203,13 @@ def test_what_is_no_request_is_taken_away_without_an_answer(helped: Helped) -> N
 _STEPS = ("_unmask", "record", "answer", "ack")
 _VICTIM = """
 import os, signal, sys
+from dataclasses import replace
 from pathlib import Path
 from fluffle.broker.embedded import EmbeddedHelperPort
 from fluffle.helper.ledger import HelperLedger
 from fluffle.helper.service import HelperService
 from fluffle.schemas import decode
+from fluffle.schemas.wire.protocol import Mismatch
 from tests.helper.helped import Helped
 
 step, when = sys.argv[2:]
@@ -300,3 +304,17 @@ def test_a_folder_without_its_key_or_that_is_no_folder_is_refused_in_a_line(tmp_
     (tmp_path / "three" / "helper.key").write_bytes(b"short")
     with pytest.raises(UserError, match="is not a key"):
         HelperLedger(tmp_path / "three")
+
+
+def test_another_release_is_named_once_and_holds_up_no_version(
+    helped: Helped, said: list[str]
+) -> None:
+    request = Envelope.of(asked(members(helped.helper.public_key, 1, 2, 3)))
+    answers = []
+    for content in (request.content, request.content, b"another form"):
+        helped.port.ask_helper(replace(request, content=content, mismatch=Mismatch(99, "7.1.0")))
+        assert helped.helper.pump(1.0)
+        answers.append(helped.port.receive_masks(0.0))
+    assert [one.message().refused for one in answers[:2]] == [None, None]
+    assert RunStamp.of(answers[2].headers) == RUN  # so that the aggregator names the releases, too
+    assert sum("but the aggregator has Fluffle 7.1.0" in line for line in said) == 1
