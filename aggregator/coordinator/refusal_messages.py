@@ -16,11 +16,13 @@ CAUSES = {
     Refusal.STUDY_REJECTED: "study rejected",
     Refusal.VALIDATES: "approved only for validation",
     Refusal.TRAININGS_DONE: "planned trainings done",
+    Refusal.TOO_FEW_PATIENTS: "too few patients",
 }
 _APPROVE = "run fluffle site approve again"
 _REMEDIES = {
     Refusal.BUDGET_SPENT: "raise the budget in policy.toml",
     Refusal.NOTHING_LEFT: f"{_APPROVE} with --trainings",
+    Refusal.TOO_FEW_PATIENTS: "add patients, or lower min_count in policy.toml",
 }
 
 

@@ -58,6 +58,7 @@ USED_UP = "the site has approved "
 #: The second of these reasons means the limit of ``dp_sgd.trainings``.
 BUDGET_SPENT = "the site's privacy budget covers no further update"
 TRAININGS_DONE = "the site has done the trainings that this run has planned"
+TOO_FEW = "the site withholds its updates, because they would come from too few patients"
 ONLY_VALIDATES = "the site only validates. After the run, fluffle study table asks for its result"
 COLUMNS_KEY = "task.columns"
 #: A site checks or prepares these once, for its approval.
@@ -89,6 +90,7 @@ class Refusal(Enum):
     OTHER = auto()
     BUDGET_SPENT = auto()
     TRAININGS_DONE = auto()
+    TOO_FEW_PATIENTS = auto()
 
     @classmethod
     def of(cls, reason: str) -> Refusal:
@@ -100,6 +102,7 @@ class Refusal(Enum):
             USED_UP: cls.NOTHING_LEFT,
             BUDGET_SPENT: cls.BUDGET_SPENT,
             TRAININGS_DONE: cls.TRAININGS_DONE,
+            TOO_FEW: cls.TOO_FEW_PATIENTS,
         }
         return next((one for text, one in meanings.items() if reason.startswith(text)), cls.OTHER)
 

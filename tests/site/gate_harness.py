@@ -82,7 +82,7 @@ class Site:
             run=RUN,
             update_id=f"run:lab:{version}:0",
             **{"client": "lab", "turn": 1, "base_version": version, "worker": "lab"},
-            **{"sends": "delta", "examples": 1, "tensors": named, "metrics": metrics},
+            **{"sends": "delta", "examples": 10, "tensors": named, "metrics": metrics},
         )
         self.gate.submit(Envelope.of(update))
         return self.last("withheld").get("why", "")

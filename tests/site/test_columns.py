@@ -33,6 +33,7 @@ from fluffle.worker.tasks import registry
 from fluffle.worker.tasks.task_hash_check import OtherTask
 from tests.cli import says
 from tests.site.column_study import CODE, EXPORT, HEAT, ILL, MAPPING, SEX, proposed, task_with
+from tests.site.policies import policy_of
 from tests.site.proposals import approve, experiment, refusal, run_of
 from tests.site.proposals import tasks as tasks
 
@@ -175,7 +176,7 @@ def test_an_approval_covers_one_scale_for_each_run_and_no_other_range():
         plan = run_of(study, run_id, task=task_with(HEAT | changes, SEX, ILL))
         registry.set_local_task()
         with closing(AuditLog(Path("site/audit.jsonl"))) as log:
-            gate = Gate(EmbeddedBroker().worker("lab-1", 0), SitePolicy(), log)
+            gate = Gate(EmbeddedBroker().worker("lab-1", 0), policy_of({}), log)
             site = SiteService(gate, "lab-1", studies=StudyStore(Path("site")))._site
             site.choose_task(plan)
             with closing(site.task):
@@ -248,6 +249,6 @@ def test_with_dp_sgd_a_new_patient_changes_no_other_input():
         file.write('0,0;no\n7;perhaps\n"8;no\n9000;no\n9000;yes\n')
     registry.set_local_task()
     tasks = TaskChoice(SitePolicy, StudyStore(Path("site")))
-    with closing(TaskProxy(tasks.choose(plan).source, Launcher(), SitePolicy)) as task:
+    with closing(TaskProxy(tasks.choose(plan).source, Launcher(), lambda: policy_of({}))) as task:
         task.open(tasks.own_plan(plan))
     assert {*np.load("inputs.npy")[:, 0]} - {0} == {0.125}

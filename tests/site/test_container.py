@@ -74,6 +74,6 @@ def test_the_host_can_try_the_study_but_does_not_judge_the_containers_packages(
     shown = says("site", "studies", "site", study.sha256)
     assert f"docker compose run --rm site site studies /site {study.sha256[:12]}" in shown
     assert "not installed" not in shown
-    np.save("data/ward 1/rows.npy", np.ones((7, 3)))
+    np.save("data/ward 1/rows.npy", np.ones((17, 3)))
     approve(study, "data/ward 1")
-    assert "examples 7" in says("site", "check", "--offline", "site", "--study", study.sha256)
+    assert "examples 17" in says("site", "check", "--offline", "site", "--study", study.sha256)

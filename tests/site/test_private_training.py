@@ -4,6 +4,7 @@ import numpy as np
 import pytest
 
 from fluffle.schemas import ClientUpdate
+from tests.cli import says
 from tests.site.policies import write_policy
 from tests.site.proposals import refusal
 from tests.site.scripted_leader import Scripted, experiment, site  # noqa: F401
@@ -36,14 +37,26 @@ def test_one_patient_with_impossible_values_does_not_keep_the_update_away(site, 
     assert np.isfinite(first_update()).all()
 
 
+def check_words(folder, epsilon):
+    (folder / "site.toml").write_text(
+        'name = "lab-3"\nbroker = "amqp://localhost"\n'
+        f'task = "{folder}/site_task.py:Site"\ndata = "{folder}/data.npz"\n'
+    )
+    write_policy(folder, f'[dp_sgd]\nepsilon = {epsilon}\nunit = "row"\n')
+    return "site", "check", str(folder), "--offline"
+
+
+def test_the_noisy_count_decides_whether_there_are_too_few_patients(site):  # noqa: F811
+    arrays = dict(np.load(site / "data.npz"))
+    np.savez(site / "data.npz", **arrays | {key: arrays[key][:3] for key in ("train", "train_y")})
+    # The count is never below its own noise, which is about 20 here.
+    assert "would send" in says(*check_words(site, 1.0))
+    assert "10 or more patients" in refusal(*check_words(site, 500.0))
+
+
 def test_a_check_fails_if_all_tried_patients_fail(site):  # noqa: F811
     arrays = dict(np.load(site / "data.npz"))
     arrays["train"][:] = np.nan
     np.savez(site / "data.npz", **arrays)
-    (site / "site.toml").write_text(
-        'name = "lab-3"\nbroker = "amqp://localhost"\n'
-        f'task = "{site}/site_task.py:Site"\ndata = "{site}/data.npz"\n'
-    )
-    write_policy(site, '[dp_sgd]\nepsilon = 5.0\nunit = "row"\n')
-    assert "each tried example fails" in refusal("site", "check", str(site), "--offline")
+    assert "each tried example fails" in refusal(*check_words(site, 5.0))
     assert np.isfinite(first_update()).all()  # in a run, the organiser would see a failure

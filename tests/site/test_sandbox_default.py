@@ -94,8 +94,8 @@ def test_the_audit_log_always_says_whether_there_is_a_sandbox():
     assert SitePolicy().record()["policy"] == {"code": {"sandbox": True}}
 
 
-def test_a_folder_that_was_there_is_closed_to_other_users():
-    Path("site").mkdir()
+def test_a_site_that_starts_closes_its_folder_to_other_users():
+    says(*invite("[studies]\nproposals = false\n"))
     Path("site").chmod(0o775)
-    says(*invite())
+    assert "does not name a task" in refusal("site", "join", "site")
     assert stat.S_IMODE(Path("site").stat().st_mode) == 0o770

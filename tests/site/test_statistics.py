@@ -141,7 +141,7 @@ def test_the_policy_chooses_the_columns_and_a_small_site_tells_nothing() -> None
     answer = told(patients(1), may_leave=("age",), columns=["age", "creatinine"])
     assert answer.columns[0].mean is not None
     assert (answer.columns[1], answer.classes) == (ColumnStatistics(name="creatinine"), {})
-    with pytest.raises(StatisticsWithheld, match="about 10 examples or fewer"):
+    with pytest.raises(StatisticsWithheld, match="about 10 patients or fewer"):
         told(patients(1, 9))
 
 

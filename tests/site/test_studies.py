@@ -85,11 +85,11 @@ def test_no_code_runs_before_the_approval(tasks: TaskChoice) -> None:
 @pytest.mark.slow
 def test_a_site_can_try_a_study_once_it_is_approved(tasks: TaskChoice) -> None:
     study = proposed()
-    np.save("data/rows.npy", np.ones((7, 3)))
+    np.save("data/rows.npy", np.ones((17, 3)))
     assert refusal("site", "check", "site").startswith("To check an approved study, add --study")
     assert "only after an approval" in refusal("site", "check", "site", "--study", study.sha256)
     approve(study)
-    assert "examples 7" in says("site", "check", "--offline", "site", "--study", study.sha256)
+    assert "examples 17" in says("site", "check", "--offline", "site", "--study", study.sha256)
     # With the organiser's experiment, the check also finds another task
     Path("centre/run.toml").write_text(ANOTHER_CLASS)
     words = ("--study", study.sha256, "--experiment", "centre/run.toml")
@@ -223,14 +223,14 @@ def test_an_update_that_waits_for_the_broker_ends_with_its_approval(
 ) -> None:
     # Given a site whose update waits, because the broker's queue is full
     study, other = proposed(), proposed("other")
-    np.save("data/rows.npy", np.ones((7, 3)))
+    np.save("data/rows.npy", np.ones((17, 3)))
     approve(study)
     broker = EmbeddedBroker(max_updates_bytes=1)
     leader = broker.aggregator()
     leader.lead(1)
     broker.worker("lab-2", 0).submit(Envelope(b"fills the queue", "client-update"))
     log = AuditLog(Path("site/audit.jsonl"))
-    gate = Gate(broker.worker("lab-1", 0), SitePolicy(), log, letterbox=Outbox())
+    gate = Gate(broker.worker("lab-1", 0), policy_of({}), log, letterbox=Outbox())
     service = SiteService(gate, "lab-1", stay=True, studies=StudyStore(Path("site")))
     model = GlobalModel(
         run=RunStamp(run_id="run", run_started=1, epoch=1),

@@ -43,7 +43,7 @@ COLUMNS = [
     {"name": "ill", "role": "target", "categories": ["no", "yes"]},
 ]
 ROWS = "hiv,ill\n" + "no,no\nyes,yes\nno,yes\n" * 20
-FEW_ROWS = "hiv,ill\n" + "no,no\nyes,yes\nno,yes\n" * 4
+FEW_ROWS = "hiv,ill\n" + "no,no\nyes,yes\nno,yes\n" * 6
 
 
 class Site:

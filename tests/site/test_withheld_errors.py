@@ -45,7 +45,7 @@ def test_a_running_site_keeps_each_failure_and_sends_only_the_released_one():
     failures = WithheldErrors(studies)
     study = proposed().model_copy(update={"files": {"means.py": TASK + FAILS}})
     studies.keep(study)
-    np.save("data/rows.npy", np.ones((7, 3)))
+    np.save("data/rows.npy", np.ones((17, 3)))
     approve(study)
     broker = EmbeddedBroker()
     leader = broker.aggregator()

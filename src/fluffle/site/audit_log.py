@@ -39,6 +39,7 @@ The log also has these lines, with these contents:
 - ``policy``: the whole policy after each change, or why its file cannot be read.
 - ``sending``, ``event``, ``withheld``: every text of the message, in ``content``. If a privacy
   budget has replaced a letter's reasons, ``kept_back`` has them.
+- ``count``: the charge for a noisy count of DP-SGD that was below the policy's minimum.
 - ``verdict``: the id of an update, and ``counted`` or the reason for its rejection.
 
 If somebody decides or releases an error while the site is stopped, the line is written at the next

@@ -40,7 +40,7 @@ tensors, extra = [
     ({"trainable/w": big}, {"trainable/w": big}),
     ({"trainable/w": big}, {"trainable/w": np.float32([np.inf, 0])}),
 ][version]
-reply = protocol.Train.reply_type()(metrics={}, examples=1, tensors=tensors, extra=extra, state={})
+reply = protocol.Train.reply_type()(metrics={}, examples=10, tensors=tensors, extra=extra, state={})
 protocol.Trained = lambda **_: reply
 """
 HANGS = "print('hangs')\ntime.sleep(100)"

@@ -47,8 +47,8 @@ class Budgets:
         self._correct_times(entry["at"])
         if entry.get("what") == "sending":
             self._sent.append(_Sent(entry["at"], entry["bytes"], entry.get("type", "")))
-            self.patients.add(entry)
             self.usage.add(entry)
+        self.patients.add(entry)
 
     def objection_to_any_bytes(self, policy: SitePolicy) -> str:
         """Returns why not even one more byte may leave now, or ""."""

@@ -9,9 +9,9 @@ gate::
 
     update ──> of a model that came through here, without objection? ─> its tensors? ─> norm?
            ──> hours? ─> updates an hour? ─> epsilon? ─> without metrics that may not leave ─>
-               masked, where the plan says so ─> bytes a day? ─┬─ no: audit: withheld; logged
-                                                               └─ yes: audit: sending ─> send
-                                                                        audit: confirmed
+               masked, where the plan says so ─> bytes a day? ─> enough patients?
+               ─┬─ no: audit: withheld; logged
+                └─ yes: audit: sending ─> send ─> audit: confirmed
     failure ──> a privacy budget? ─> hours? ─> updates an hour? ─> bytes? ─> as above
     held-out metrics ──> [evaluation]? ─> take out metrics ─> hours? ─> updates an hour? ─> bytes?
             ─> as above, with their values in the audit log
@@ -32,7 +32,8 @@ for the broker, the message is recalled and judged again. A letter is dropped in
 After a restart, the gate reads from the audit log what the site has already sent. So the policy's
 budgets include all earlier starts and runs. The site starts only if the log's chain is intact. A
 message with a ``sending`` line counts towards the budgets, even without a ``confirmed`` line. A
-withheld update is never sent later. The aggregator sees only that the site does not answer.
+withheld update is never sent later. The aggregator sees only that the site does not answer, unless
+the site has too few patients.
 """
 
 from __future__ import annotations
@@ -57,6 +58,7 @@ from fluffle.schemas import (
     Plan,
 )
 from fluffle.schemas.study.letters import Letter
+from fluffle.schemas.study.proposals import TOO_FEW
 from fluffle.schemas.study.requests import Progress, Request
 from fluffle.schemas.wire.headers import EVALUATION_FIELDS, FACTS
 from fluffle.schemas.wire.refusal_codes import RefusalCode
@@ -68,8 +70,10 @@ from fluffle.site.gate.content_checks import ContentChecker, Withheld, withhold_
 from fluffle.site.gate.reasons import may_depend_on_data, without_reasons
 from fluffle.site.policy.reloading import PolicyFile
 from fluffle.site.policy.rules import OpenPolicy, SitePolicy
+from fluffle.site.studies.account_file import COUNT
 from fluffle.site.studies.approved_usage import Usage, Use, approval_fields
 from fluffle.site.studies.other_federations import OtherFederations
+from fluffle.site.studies.patient_account import CHARGE
 from fluffle.site.studies.task_choice import ChosenTask
 from fluffle.worker.services.model_receiver import why_no_model
 
@@ -126,6 +130,10 @@ class Gate:
         #: For each (run, version, attempt): the plan.
         self._plans: dict[tuple[str, int, int], Plan] = {}
         self._trained: dict[tuple[str, int, int], Plan] = {}
+        #: From how many patients the last training's update can come at most, if that is known.
+        self._patients: int | None = None
+        #: The run, the task and the number of patients of the last update that had too few.
+        self._too_few: tuple[str, ChosenTask | None, int] | None = None
         #: The newest model, and the hashes of the last models that were written to the audit log.
         self._newest: Envelope | None = None
         self._logged: deque[str] = deque(maxlen=_MODELS)
@@ -178,6 +186,18 @@ class Gate:
         version with a cheaper plan meanwhile.
         """
         self._trained = {(model.run.run_id, model.version, model.attempt): model.plan}
+        self._patients = None
+
+    def end_training(self, patients: int) -> None:
+        """Judge the update by this number, if it is below the update's number of examples."""
+        self._patients = patients
+
+    def objection_to_count(self, model: GlobalModel) -> str:
+        """Returns why a training has shown that this run's updates have too few patients, or ""."""
+        patients = self.noisy_count(model.plan)
+        if self._too_few is not None and self._too_few[:2] == (model.run.run_id, self.choice):
+            patients = self._too_few[2]
+        return "" if patients is None else self._policy.objection_to_count(patients)
 
     def noisy_count(self, plan: Plan) -> int | None:
         """Returns the number of patients that has left in a run with DP-SGD, if one has."""
@@ -340,11 +360,35 @@ class Gate:
         withhold_if(self._budgets.objection_to_size(self._policy, leaving.size))
         if self.choice is not None and self.choice.approval is not None:
             cost |= approval_fields(self.choice.approval)
+        if isinstance(update := envelope.message(), ClientUpdate):
+            self._check_count(update, cost)
         sha256 = self._log("sending", leaving, **cost)
         self._budgets.count(leaving, run_id=leaving.headers["run_id"], **cost)
         if leaving.type == ClientUpdate.type:
             self._budgets.patients.save(sha256)
         return leaving
+
+    def _check_count(self, update: ClientUpdate, cost: dict[str, Any]) -> None:
+        """Raises: Withheld if the update comes from too few patients.
+
+        With DP-SGD, the noisy count decides. The refusal tells of this count, so the account is
+        charged for it, and keeps it for the rest of the run. This is the last check, because an
+        update that passes it must be charged, too.
+        """
+        patients = (
+            update.examples if self._patients is None else min(update.examples, self._patients)
+        )
+        if not (why := self._policy.objection_to_count(patients)):
+            return
+        run_id = update.run.run_id
+        self._too_few = run_id, self.choice, patients
+        if CHARGE in cost and cost[CHARGE]["counts"]:
+            line = {"run_id": run_id, CHARGE: cost[CHARGE] | {"steps": 0}}
+            line |= {"study": cost["study"]} if "study" in cost else {}
+            self._budgets.patients.add({"what": COUNT, **line})
+            if self._audit is not None:
+                self._budgets.patients.save(self._audit.add(COUNT, **line))
+        raise Withheld(why)
 
     def submit_only_if(self, is_allowed: Callable[[], bool]) -> None:
         """From now on, a message that waits for the broker is recalled if this returns False."""
@@ -376,7 +420,8 @@ class Gate:
         if not (event.reason and self._policy.has_privacy_budget):
             return ""
         code = RefusalCode.of(envelope.headers)
-        if event.reason != self._why_unreadable and may_depend_on_data(code):
+        # [privacy] does not cover the number of examples, and [dp_sgd] has charged the noisy one.
+        if event.reason not in (self._why_unreadable, TOO_FEW) and may_depend_on_data(code):
             return "the policy has a privacy budget, and the reason could depend on the data"
         return ""
 

@@ -3,13 +3,13 @@
 There is one rule: every count and every sum gets noise as large as the effect of a few examples
 (``noise`` of the policy). The noise depends on the site's secret and on all examples. So asking
 again gives the same answer, and after any change of the data every number has new noise. Counts
-below ``min_count`` are withheld.
+of fewer than ``min_count`` patients are withheld. Without groups, each example is a patient.
 
 This is not differential privacy, because the size of the noise follows the spread of a column.
 
 *Missing* counts empty cells, NaN and infinity, and the rows that ``drop_rows_with=`` has left out
 because of this column. For images and sequences, each entry of the last axis is a column. A column
-with fewer than ``min_count`` values is withheld as a whole.
+with values of fewer than ``min_count`` patients is withheld as a whole.
 """
 
 from __future__ import annotations
@@ -56,15 +56,20 @@ class StatisticsWithheld(Exception):
 class _Noise:
     """Adds the noise of one answer."""
 
-    def __init__(self, allowed: SharedStatistics, key: bytes) -> None:
+    def __init__(self, allowed: SharedStatistics, key: bytes, raw: RawColumns) -> None:
+        self._patients = raw.patients
         self._size = allowed.noise
         self._least = allowed.min_count
         self._key = key
 
-    def count(self, count: int, label: str) -> int | None:
-        """Returns a count with noise; None if it is withheld."""
+    def patients(self, rows: NDArray[np.bool_]) -> int:
+        """Returns the number of patients in these examples."""
+        return int(rows.sum()) if self._patients is None else len(np.unique(self._patients[rows]))
+
+    def count(self, count: int, patients: int, label: str) -> int | None:
+        """Returns a count of these patients' examples with noise; None if it is withheld."""
         told = round(count + self._draw(label))
-        return told if min(count, told) >= self._least else None
+        return told if min(count, patients, told) >= self._least else None
 
     def mean(self, values: NDArray[np.float64], label: str, step: float) -> tuple[float, float]:
         """Returns the mean with noise, and the standard deviation of this noise.
@@ -94,10 +99,10 @@ def statistics_of(
     """
     if raw.refusal is not None:
         raise StatisticsWithheld(_REFUSALS[raw.refusal])
-    noise = _Noise(allowed, _key(secret, allowed, raw))
-    examples = noise.count(raw.examples, "examples")
+    noise = _Noise(allowed, _key(secret, allowed, raw), raw)
+    examples = noise.count(raw.examples, noise.patients(np.ones(raw.examples, bool)), "examples")
     if examples is None:
-        raise StatisticsWithheld(f"the site has about {allowed.min_count} examples or fewer")
+        raise StatisticsWithheld(f"the site has about {allowed.min_count} patients or fewer")
     columns = [
         _column(values, examples, raw.left_out.get(values.name, 0), allowed, noise)
         for values in raw.columns
@@ -131,14 +136,17 @@ def _classes(
     declared: Sequence[str] | None,
     noise: _Noise,
 ) -> dict[str, int | None]:
-    numbers, times = np.unique(labels, return_counts=True)
+    numbers = np.unique(labels).tolist()
     if max(len(numbers), len(declared or ())) > MAX_CLASSES:
         raise StatisticsWithheld(f"the data have more than {MAX_CLASSES:,} classes")
-    counts = dict(zip(map(str, numbers), times.tolist(), strict=True))
+    number_of = {str(number): number for number in numbers}
     if declared is not None:
         names = distinct_names(declared, label_of)
-        counts = {names[name]: counts.get(str(n), 0) for n, name in enumerate(declared)}
-    shown = {name: noise.count(count, f"class {name}") for name, count in counts.items()}
+        number_of = {names[name]: number for number, name in enumerate(declared)}
+    shown = {}
+    for name, number in number_of.items():
+        rows = labels == number
+        shown[name] = noise.count(int(rows.sum()), noise.patients(rows), f"class {name}")
     # A label that the task does not declare would show that some example has it.
     return {name: count for name, count in shown.items() if declared or count is not None}
 
@@ -168,7 +176,8 @@ def _frequent_categories(values: RawColumn, noise: _Noise) -> Iterator[tuple[str
     shortened is of no use.
     """
     for name, count in (values.categories or {}).items():
-        told = noise.count(count, f"category {values.name!r} {name!r}")
+        patients = values.category_patients.get(name, count)
+        told = noise.count(count, patients, f"category {values.name!r} {name!r}")
         if told is not None and name == label_of(name):
             yield name, told
 
@@ -183,9 +192,10 @@ def _describe_column(
     has_value = counts > 0
     lacking = int((~has_value).sum())
     # Equal counts get the same noise. Otherwise the mean over many columns would have none.
-    count = examples - (noise.count(lacking, f"missing {lacking}") or 0)
-    missing = noise.count(lacking + left_out, f"missing {lacking + left_out}")
-    if min(count, has_value.sum()) < least:
+    without = noise.patients(~has_value)
+    count = examples - (noise.count(lacking, without, f"missing {lacking}") or 0)
+    missing = noise.count(lacking + left_out, without + left_out, f"missing {lacking + left_out}")
+    if min(count, noise.patients(has_value)) < least:
         return ColumnStatistics(name=values.name, is_target=values.is_target)
     if values.categories is not None:
         return ColumnStatistics(name=values.name, count=count, missing=missing)

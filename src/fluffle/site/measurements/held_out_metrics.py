@@ -16,6 +16,7 @@ from fluffle.site.measurements.contribution import format_metric
 from fluffle.site.policy.rules import SitePolicy
 from fluffle.site.training_process.process import Interrupted
 from fluffle.site.training_process.protocol import RowMarks
+from fluffle.site.training_process.trainer_proxy import TrainerProxy
 from fluffle.worker.metrics.predictions import Array
 from fluffle.worker.services.evaluations import evaluation_of
 from fluffle.worker.training.interface import LocalTrainer, Scope, ScoringTrainer
@@ -36,6 +37,8 @@ class HeldOut(NamedTuple):
     auc_bins: AucBins | None = None
     #: Why these results do not count (``train_test_overlap.py``), or "".
     overlap: str = ""
+    #: The number of patients in the examples, if the policy shares results.
+    patients: int = 0
 
     def __str__(self) -> str:
         values = ", ".join(
@@ -45,11 +48,13 @@ class HeldOut(NamedTuple):
         return f"on {count} held-out examples: {values or 'no metrics'}"
 
 
-def measure(trainer: LocalTrainer, weights: Tensors, scope: Scope, policy: SitePolicy) -> HeldOut:
+def measure(trainer: TrainerProxy, weights: Tensors, scope: Scope, policy: SitePolicy) -> HeldOut:
     """Measure a version on the held-out examples. Raises: the errors of the trainer."""
     measured = HeldOut(*trainer.evaluate(weights, scope))
-    least = policy.evaluation.min_per_auc_bin if policy.evaluation else None
-    if least is None:
+    if policy.evaluation is None:
+        return measured
+    measured = measured._replace(patients=trainer.patients(measured.examples))
+    if (least := policy.evaluation.min_per_auc_bin) is None:
         return measured
     try:
         if "auc" not in measured.metrics:
@@ -98,7 +103,7 @@ def shareable_evaluation(
     if policy.evaluation is None or model.plan.task.holds_nothing_out:
         return None
     evaluation = evaluation_of(model, ONE_SITE + site, measured.metrics, measured.examples)
-    why = measured.overlap or policy.objection_to_evaluation(measured.examples)
+    why = measured.overlap or policy.objection_to_evaluation(measured.patients)
     if evaluation.diverged or not evaluation.metrics:
         why = "the task's results are missing, or are not numbers"
     if why:

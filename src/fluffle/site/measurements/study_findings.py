@@ -62,9 +62,10 @@ def findings_of(
     allowed = policy.evaluation
     assert allowed is not None, "a site that shares nothing need not measure"
     measured, examples = trainer.evaluate(weights, scope)
-    if examples < allowed.min_examples:
-        least = f"{allowed.min_examples}, the policy's min_examples"
-        return Findings(why_no_metrics=f"the task's test() has fewer examples than {least}")
+    patients = patients_of(marks, examples)
+    if len(np.unique(patients)) < policy.min_held_out:
+        least = f"{policy.min_held_out}, the policy's min_examples"
+        return Findings(why_no_metrics=f"the task's test() has fewer patients than {least}")
     exact = {
         name: value
         for name, value in sanitise_metrics(measured).items()
@@ -74,7 +75,6 @@ def findings_of(
         return Findings(why_no_metrics="no metric is a number that the site's policy lets leave")
 
     scored = _scores_and_truth(trainer, weights, scope, examples)
-    patients = patients_of(marks, examples)
     errors: dict[str, StandardError] = {}
     why_no_errors = _NO_INTERVALS
     if allowed.intervals:
@@ -177,8 +177,10 @@ def _outcomes(scored: tuple[Array, Array] | None, policy: SitePolicy) -> tuple[i
     if scored is None:
         return None, _NO_SCORES
     _, truth = scored
-    key = "min_examples" if allowed.min_per_auc_bin is None else "min_per_auc_bin"
-    if min(truth.sum(), (~truth).sum()) < (least := getattr(allowed, key)):
+    least, key = allowed.min_per_auc_bin, "min_per_auc_bin"
+    if least is None:
+        least, key = policy.min_held_out, "min_examples"
+    if min(truth.sum(), (~truth).sum()) < least:
         return None, _too_few(least, key)
     return int(truth.sum()), ""
 

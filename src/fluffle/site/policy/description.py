@@ -34,6 +34,7 @@ def _of_trainings(policy: SitePolicy, variates: bool) -> Iterator[str]:
         yield f"  only from DP-SGD, until epsilon reaches {budget.epsilon:g} for each {budget.unit}"
     else:
         yield f"updates: {weights}, the exact number of examples, and times"
+    yield f"  only from {policy.min_count} or more patients{', by this count' if budget else ''}"
     if policy.steps.clip_norm is not None:
         yield f"  only if clipped to a norm of {policy.steps.clip_norm:g} or less"
     if policy.steps.noise_std is not None:
@@ -51,7 +52,7 @@ def _of_trainings(policy: SitePolicy, variates: bool) -> Iterator[str]:
 def _of_measurements(policy: SitePolicy, trains: bool) -> Iterator[str]:
     results = "results on held-out examples" if trains else "results on all examples"
     if held_out := policy.evaluation:
-        least = f"of {held_out.min_examples} or more examples"
+        least = f"of {policy.min_held_out} or more patients"
         yield f"{results}: {_names(held_out, 'metrics')}, {least}"
         if held_out.min_per_auc_bin is not None and held_out.allows("auc"):
             yield (

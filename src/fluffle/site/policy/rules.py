@@ -32,7 +32,7 @@ file.
 
     [evaluation]              # share how good each version is on the held-out examples
     may_leave = ["accuracy", "loss", "auc"]
-    min_examples = 10
+    min_examples = 10         # held-out patients. Default: 10, or a larger min_count
     min_per_auc_bin = 10      # also share bins of scores, for the AUC of all sites' examples
     intervals = true          # after a run, also standard errors, and counts of patients
     min_per_cell = 10         # and sums for the calibration, and counts of wrong predictions
@@ -40,7 +40,7 @@ file.
     [statistics]              # answer fluffle statistics
     may_leave = ["*"]         # names of columns, and "classes"
     category_names = ["sex"]  # also name the frequent words of these columns. Default: of none
-    min_count = 10
+    min_count = 10            # also the fewest patients in an update, even without this table
     noise = 2.0
 
     [patient_table]           # describe all patients of an approved study, without noise
@@ -69,7 +69,7 @@ file.
     updates_an_hour = 60
     bytes_a_second = 1_000_000
 
-The sandbox and [numbers] hold even without their tables. [evaluation], [statistics] and
+The sandbox, min_count and [numbers] hold even without their tables. [evaluation], [statistics] and
 [patient_table] share only if they are there. No message can change the policy.
 
 The epsilon of [privacy] uses zero-concentrated differential privacy, where the costs add up.
@@ -79,8 +79,9 @@ together are (rho + 2 * sqrt(rho * ln(1 / delta)), delta)-differentially private
 arXiv 1605.02065, propositions 1.3 and 1.6). The noise protects all examples of the site. But values
 that get no noise are not protected. So with [privacy], only ``trainable`` tensors may leave the
 site. Metrics and reports of failed trainings must not leave the site, because a harmful model could
-use them to reveal an example. The number of examples and the times of updates are not protected,
-and neither is what [evaluation], [statistics] and [patient_table] share.
+use them to reveal an example. The number of examples, whether it reaches min_count patients, and
+the times of updates are not protected. Neither is what [evaluation], [statistics] and
+[patient_table] share.
 
 With [patient_table], the ``noise`` of [statistics] must be 1 or more.
 """
@@ -120,6 +121,7 @@ from fluffle.schemas.wire.field_types import MAX_METRIC, MAX_METRICS
 MADE_BY_STEPS = ("sparse/", "range/trainable/", "range/sparse/")
 #: A smaller metric is sent as 0, so that its exponent cannot carry further digits.
 _SMALLEST = 1e-9
+_MIN_COUNT = 10
 _HOURS = re.compile(r"([01]\d|2[0-3]):([0-5]\d)-([01]\d|2[0-3]):([0-5]\d)")
 
 
@@ -189,8 +191,8 @@ class AllowedNames(Table):
 class SharedEvaluation(AllowedNames):
     """The metrics of held-out examples that may be sent."""
 
-    #: With fewer held-out examples, nothing is sent.
-    min_examples: NonNegativeInt = 10
+    #: With fewer held-out patients, nothing is sent. Read it as ``SitePolicy.min_held_out``.
+    min_examples: NonNegativeInt = _MIN_COUNT
     #: The fewest examples in a bin of scores. None: no bins are sent.
     min_per_auc_bin: NonNegativeInt | None = None
     #: Whether a chosen version's standard errors and counts of patients and outcomes may be sent.
@@ -211,8 +213,8 @@ class SharedStatistics(AllowedNames):
 
     #: The columns whose frequent words may be sent, although the task's code does not list them.
     category_names: Annotated[tuple[str, ...], Field(strict=False)] = ()
-    #: Numbers that would tell of fewer examples are withheld.
-    min_count: PositiveInt = 10
+    #: Numbers that would tell of fewer patients are withheld, and so are updates.
+    min_count: PositiveInt = _MIN_COUNT
     #: The noise of each number is as large as the effect of this many examples.
     noise: Annotated[NonNegative, Field(le=1000)] = 2.0
 
@@ -347,6 +349,18 @@ class SitePolicy(Table):
         """Whether the site keeps to itself what no noise covers, such as failures and pauses."""
         return self.privacy is not None or self.dp_sgd is not None
 
+    @property
+    def min_count(self) -> int:
+        """The fewest patients from whom an update, its metrics or a statistic may come."""
+        return self.statistics.min_count if self.statistics else _MIN_COUNT
+
+    @property
+    def min_held_out(self) -> int:
+        """The fewest held-out patients from whom a result may come."""
+        if self.evaluation and "min_examples" in self.evaluation.model_fields_set:
+            return self.evaluation.min_examples
+        return max(_MIN_COUNT, self.min_count)
+
     @classmethod
     def read(cls, path: Path) -> SitePolicy:
         """Read a policy file. Raises: UserError if it is not valid."""
@@ -452,16 +466,26 @@ class SitePolicy(Table):
         """Returns whether this metric of a training may be sent."""
         return self.privacy is None if self.metrics is None else self.metrics.allows(name)
 
-    def objection_to_evaluation(self, examples: int) -> str:
-        """Returns the reason why no metrics of so many held-out examples may be sent, or ""."""
+    def objection_to_count(self, patients: int) -> str:
+        """Returns the reason why no update from so many patients may be sent, or ""."""
+        if patients >= self.min_count:
+            return ""
+        return (
+            f"the policy lets an update leave only if it comes from {self.min_count} or more "
+            f"patients, and this one counts {patients}. Train on more patients, or lower min_count "
+            "in [statistics]"
+        )
+
+    def objection_to_evaluation(self, patients: int) -> str:
+        """Returns the reason why no metrics of so many held-out patients may be sent, or ""."""
         if self.evaluation is None:
             return "the policy has no [evaluation]"
-        if examples >= self.evaluation.min_examples:
+        if patients >= self.min_held_out:
             return ""
-        found = f"has only {examples}" if examples else "does not say how many it has in test()"
+        found = f"has only {patients}" if patients else "does not say how many it has in test()"
         return (
-            f"the policy shares metrics only of {self.evaluation.min_examples} or more held-out "
-            f"examples (min_examples), and the task {found}"
+            f"the policy shares metrics only of {self.min_held_out} or more held-out "
+            f"patients (min_examples), and the task {found}"
         )
 
     def objection_to_bins(self, bins: AucBins) -> str:
@@ -501,6 +525,11 @@ class OpenPolicy(SitePolicy):
 
     code: Code = Code(sandbox=False)
     numbers: MetricLimits = MetricLimits(digits=17, largest=MAX_METRIC, per_message=MAX_METRICS)
+
+    @property
+    def min_count(self) -> int:
+        """0, because such a site has no file in which it could lower the limit."""
+        return 0
 
     def objection_to(self, plan: Plan) -> str:
         """Returns "", because this policy allows every plan."""

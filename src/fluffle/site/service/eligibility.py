@@ -12,7 +12,7 @@ from fluffle.base.errors import describe
 from fluffle.broker import Envelope, Recalled
 from fluffle.schemas import Event as SiteEvent
 from fluffle.schemas import GlobalModel, UserError
-from fluffle.schemas.study.proposals import BUDGET_SPENT, TRAININGS_DONE, Refusal
+from fluffle.schemas.study.proposals import BUDGET_SPENT, TOO_FEW, TRAININGS_DONE, Refusal
 from fluffle.schemas.tables.algorithms import clients_keep_state
 from fluffle.schemas.wire.refusal_codes import RefusalCode
 from fluffle.site.service.context import SiteContext, code_of_choice
@@ -88,7 +88,7 @@ class Eligibility:
         if used_up := self._gate.used_up("trainings"):
             self._decline_and_wait(model, used_up, RefusalCode.DECIDED)
             return None
-        if not self._check_import(model):
+        if not (self.check_count(model) and self._check_import(model)):
             return None
         part = self._membership.part_in(model)
         had_joined = part is not None
@@ -112,6 +112,15 @@ class Eligibility:
             self._give_up_task(model, error, code_of_choice(error))
             return False
         return True
+
+    def check_count(self, model: GlobalModel) -> bool:
+        """Returns False if a training has shown that the site has too few patients for this run.
+        The aggregator is told, but not their number.
+        """
+        if objection := self._gate.objection_to_count(model):
+            self._decline(model, TOO_FEW, RefusalCode.WITHHELD)
+            self.skip_model("refuse", model, f"run {model.run.run_id}: {objection}", waits=True)
+        return not objection
 
     def skip_model(self, event: Event, model: GlobalModel, why: str, waits: bool = False) -> None:
         """End the training process, and log a new reason. waits: go on even without ``stay``."""

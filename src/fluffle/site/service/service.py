@@ -255,6 +255,8 @@ class SiteService(Service):
         self._machine.move("train", model)
         try:
             was_allowed = part.contribute(model, self._eligibility.check_task)
+            if not was_allowed:
+                self._eligibility.check_count(model)  # tells the aggregator
             self._machine.move("answer" if was_allowed else "withhold", model)
         except CannotLoad as error:
             waits = isinstance(error.__cause__, NotStarted)

@@ -85,6 +85,8 @@ def train(site: SiteContext, step: TrainClient, received_bytes: int) -> SiteTrai
         count = site.gate.noisy_count(model.plan)
         job = replace(job, own_seed=secrets.randbits(256), noise=noise, noisy_count=count)
     trained = trainer.train(step.base, job)
+    # With DP-SGD, a decision by the exact number would reveal one patient.
+    site.gate.end_training(trained.examples if private else trainer.patients(trained.examples, job))
     warn_if_unchanged(step, why_unchanged(step, trained))
     if measures:
         begin_phase(WorkPhase.MEASURING_LOCAL)

@@ -85,7 +85,6 @@ class SiteFolder:
         with explain_os_errors(f"create {folder}"):
             folder.mkdir(parents=True, exist_ok=True)
             keep_private(folder, lambda _: True)
-        site.shut_out_others()
         settings = {"name": site.name, "broker": site.broker, "federation": site.federation}
         quoted = {key: json.dumps(text) for key, text in {**settings, "data": data}.items()}
         write_file(folder / SITE, render_template(SITE, **quoted))

@@ -31,6 +31,18 @@ from fluffle.site.setup.folder import ACCOUNT, AUDIT, SiteFolder
 
 Line = dict[str, Any]
 _COPIED = ("sha256", "at", "what", "type", "sender", "study", "run_id", "rho", "dp_sgd")
+#: The line for a noisy count of DP-SGD that was too small, so that a refusal has told of it.
+COUNT = "count"
+
+
+def is_charged(line: Mapping[str, Any]) -> bool:
+    """Returns whether this line of an audit log belongs into the account."""
+    return line.get("what") == COUNT or is_update(line)
+
+
+def is_update(line: Mapping[str, Any]) -> bool:
+    """Returns whether this line of an audit log stands for an update that has left."""
+    return (line.get("what"), line.get("type")) == ("sending", ClientUpdate.type)
 
 
 class _Follower:
@@ -55,7 +67,7 @@ class _Follower:
                 line = json.loads(text)
                 if not isinstance(line, dict) or "sha256" not in line:
                     raise ValueError("not a line of an audit log")
-                if (line.get("what"), line.get("type")) == ("sending", ClientUpdate.type):
+                if is_charged(line):
                     self.hashes.add(line["sha256"])
                     yield {key: line[key] for key in _COPIED if key in line}
                 self.bytes_read += len(text)

@@ -25,6 +25,7 @@ from fluffle.schemas.study.statistics import Statistics
 from fluffle.schemas.wire.auc_bins import AUC_BINS
 from fluffle.site import audit_log
 from fluffle.site.policy.rules import SitePolicy
+from fluffle.site.studies.account_file import COUNT, is_update
 from fluffle.site.studies.approved_usage import Usage
 from fluffle.site.studies.other_federations import OtherFederations
 from fluffle.site.studies.patient_account import CHARGE, PatientAccount
@@ -134,7 +135,7 @@ class DisclosureReport:
         self._study_of_run: dict[str, str] = {}
         for line in others.all_entries() if others else ():
             study = self.studies[line.get("study", "")]
-            study.elsewhere += 1
+            study.elsewhere += is_update(line)
             study.rho += line.get("rho") or 0.0
             study.account.add(line)
         if not audit_log.has_begun(log):
@@ -173,6 +174,9 @@ class DisclosureReport:
             study.starts[entry["sandbox"]] += 1
             if "launcher" in entry:
                 study.launchers[str(entry["launcher"])] = None
+        elif what == COUNT:
+            study.account.add(entry)
+            self.account.add(entry)
         elif what == "decision":
             fields = {key: entry[key] for key in Decision.model_fields if key in entry}
             study.decisions.append(Decision.model_validate(fields, strict=False))

@@ -2,7 +2,8 @@
 
 The audit log's line ``sending`` of an update has its ``Charge`` in the field ``dp_sgd``. This line
 and its copy in ``account.jsonl`` are on disk before the update leaves. A site cannot tell whether
-two files have the same patients, so one account has all its runs, studies and federations.
+two files have the same patients, so one account has all its runs, studies and federations. If
+the noisy count is below the policy's minimum, no update leaves, and a line ``count`` charges it.
 
 To check the account, compose ``steps`` Gaussian mechanisms with ``noise_multiplier`` on Poisson
 samples of ``sampling_rate``, and ``counts`` Gaussian mechanisms with ``count_noise``, over all
@@ -21,6 +22,7 @@ from typing import Any, TypedDict
 
 from fluffle.schemas import ClientUpdate, Plan, UserError
 from fluffle.schemas.privacy_accounting import DpSgdNoise, Gaussian, dp_sgd_noise, epsilon_of
+from fluffle.site.studies.account_file import is_charged, is_update
 from fluffle.site.studies.other_federations import OtherFederations
 
 CHARGE = "dp_sgd"
@@ -65,7 +67,7 @@ class PatientAccount:
 
     def add(self, entry: Mapping[str, Any], is_own: bool = True) -> None:
         """Count a line of an audit log. is_own: False for that of another federation."""
-        if (entry.get("what"), entry.get("type")) != ("sending", ClientUpdate.type):
+        if not is_charged(entry):
             return
         self._rho += entry.get("rho") or 0.0
         if (charge := entry.get(CHARGE)) is None:
@@ -76,7 +78,7 @@ class PatientAccount:
         self.by_row += charge["unit"] != "group"
         if is_own:
             run = self.runs[entry["run_id"]]
-            run.trainings += 1
+            run.trainings += is_update(entry)
             run.noisy_count = charge["noisy_count"]
             run.delta = charge["delta"]
             run.releases += releases

@@ -9,7 +9,7 @@ from fluffle.schemas import UserError
 from fluffle.schemas.privacy_accounting import epsilon_of
 from fluffle.schemas.study.proposals import Study
 from fluffle.site.policy.rules import PatientPrivacy, SitePolicy
-from fluffle.site.studies.account_file import AccountFile
+from fluffle.site.studies.account_file import AccountFile, is_update
 from fluffle.site.studies.approved_plan import plan_of_study
 from fluffle.site.studies.patient_account import PatientAccount
 from fluffle.worker.files.reading_summary import format_count
@@ -107,8 +107,9 @@ def whole_account_lines(policy: SitePolicy, file: AccountFile) -> Iterator[str]:
     account = PatientAccount()
     for line in file.lines.values():
         account.add(line, is_own=False)
+    updates = sum(map(is_update, file.lines.values()))
     yield (
-        f"The account has {format_count(len(file.lines), 'update')}, of which "
+        f"The account has {format_count(updates, 'update')}, of which "
         f"{account.unprotected:,} have left without DP-SGD."
     )
     yield from _total(policy.dp_sgd, account)

@@ -120,6 +120,13 @@ class DataSummary(Value):
     parts: dict[Literal["dataset()", "validation()", "test()"], ExamplesSummary]
 
 
+class PatientCount(Value):
+    """The result of ``CountPatients``."""
+
+    #: None if each example counts as a patient.
+    patients: ExampleCount | None
+
+
 class RowMarks(Value):
     """A hash for each example, or for its group."""
 
@@ -179,6 +186,8 @@ class RawColumn(Value):
     given_inputs: int = 0
     #: The number of examples of each category. ``values`` then shows only which cells are empty.
     categories: dict[str, ExampleCount] | None = None
+    #: The number of patients of each category, if the examples have groups.
+    category_patients: dict[str, ExampleCount] = {}
     #: If almost all values are equal, the noise is that of values which differ by so much.
     step: float = Field(1.0, ge=0.01, le=1)
 
@@ -189,6 +198,8 @@ class RawColumns(Value):
     #: Why there are none. The service has the words, because they leave the site.
     refusal: Literal["stream", "width", "changed"] | None = None
     examples: ExampleCount = 0
+    #: The number of each example's patient; None if the examples have no groups.
+    patients: Annotated[NDArray[np.int64], _vector_of(np.int64)] | None = None
     columns: list[RawColumn] = Field(default=[], max_length=MAX_COLUMNS)
     #: The number of each example's class; None if the targets are not classes.
     labels: Annotated[NDArray[np.int64], _vector_of(np.int64)] | None = None
@@ -327,6 +338,13 @@ class MarkRows(ChildRequest[RowMarks]):
     salt: str
 
 
+class CountPatients(ChildRequest[PatientCount]):
+    """Tell from how many patients a result can come at most."""
+
+    #: The training; None for a measurement of the held-out examples.
+    job: Job | None
+
+
 class Initialise(ChildRequest[FirstWeights]):
     """Make first weights."""
 
@@ -389,7 +407,7 @@ class ReadChunk(ChildRequest[FileChunk]):
 
 REQUESTS: tuple[type[ChildRequest[Any]], ...] = (
     *(FetchModels, TryPackages, Load, Open, Describe, MarkRows, ReadColumns, ReadPatients),
-    *(Initialise, Train, Evaluate, Score, Save, ReadChunk),
+    *(CountPatients, Initialise, Train, Evaluate, Score, Save, ReadChunk),
 )
 
 

@@ -17,6 +17,7 @@ from fluffle.schemas.study.statistics import (
 )
 from fluffle.schemas.tables.columns import has_files
 from fluffle.schemas.wire.field_types import MAX_METRIC
+from fluffle.site.training_process.patient_counts import patient_numbers
 from fluffle.site.training_process.protocol import RawColumn, RawColumns
 from fluffle.worker.data.alignment import description_of, encoded_table_of
 from fluffle.worker.data.declared_classes import columns_of, names_of
@@ -30,6 +31,7 @@ from fluffle.worker.data.nested_arrays import (
     named_leaves,
 )
 from fluffle.worker.data.reading_context import reading_context
+from fluffle.worker.data.spellings import category_indices
 from fluffle.worker.tasks.registry import open_data, users_code
 from fluffle.worker.tasks.task import StreamedTask, Task, examples_of
 from fluffle.worker.tasks.torch.task import TorchTask, loaded_part
@@ -61,7 +63,8 @@ def raw_columns_of(task: Task) -> RawColumns:
     labels = _class_labels(task, y)
     encoded = encoded_table_of(training)
     names = names_of(task.columns) or description.columns or None
-    inputs = _table_columns(encoded) if encoded else _columns(x, "x", names)
+    patients = patient_numbers(training)
+    inputs = _table_columns(encoded, patients) if encoded else _columns(x, "x", names)
     targets = _columns(y, "y", None) if labels is None else ()
     figures = _figures(description.files) if description.files else ()
     found = [*islice(chain(inputs, targets, figures), MAX_COLUMNS + 1)]
@@ -69,6 +72,7 @@ def raw_columns_of(task: Task) -> RawColumns:
         return RawColumns(refusal="width")
     return RawColumns(
         examples=count_examples(y),
+        patients=patients,
         columns=found,
         labels=labels,
         classes=names_of(task.classes),
@@ -106,13 +110,16 @@ def _columns(part: Nested, half: str, declared: Sequence[str] | None) -> Iterato
             yield RawColumn(name=labels[name], is_target=half == "y", values=values)
 
 
-def _table_columns(encoded: Encoded) -> Iterator[RawColumn]:
+def _table_columns(encoded: Encoded, patients: NDArray[np.int64] | None) -> Iterator[RawColumn]:
     """Yields the columns of a table before they are filled, scaled or divided into categories."""
     table = encoded.table
     labels = distinct_names(encoded.encoding.features, label_of)
     counts = table.rows_by_category(encoded.encoding)
-    for rule, cells in zip(table.rules, table.values.T, strict=True):
+    for feature, (rule, cells) in enumerate(zip(table.rules, table.values.T, strict=True)):
         name = rule.column.name
+        of_patients = {}
+        if patients is not None and name in counts:
+            of_patients = _patients_by_category(encoded, feature, patients)
         yield RawColumn(
             name=labels[name],
             is_target=False,
@@ -120,7 +127,20 @@ def _table_columns(encoded: Encoded) -> Iterator[RawColumn]:
             to_learn=[*rule.to_learn],
             given_inputs=rule.given_inputs,
             categories=counts.get(name),
+            category_patients=of_patients,
         )
+
+
+def _patients_by_category(
+    encoded: Encoded, feature: int, patients: NDArray[np.int64]
+) -> dict[str, int]:
+    column = encoded.encoding.columns[feature]
+    categories = column.categories or ()
+    of_words = category_indices(encoded.table.words[feature], categories)
+    places = np.array([-1 if place is None else place for place in of_words] + [-1])
+    cells = np.nan_to_num(encoded.table.values[:, feature], nan=-1).astype(np.intp)
+    of_rows = places[cells]
+    return {name: len(np.unique(patients[of_rows == n])) for n, name in enumerate(categories)}
 
 
 def _figures(files: FileCells) -> Iterator[RawColumn]:

@@ -20,6 +20,7 @@ from fluffle.schemas.metadata.provenance import DataDescription
 from fluffle.site.training_process import protocol
 from fluffle.site.training_process.hub_download import fetch
 from fluffle.site.training_process.package_check import try_packages
+from fluffle.site.training_process.patient_counts import count_patients
 from fluffle.site.training_process.patient_rows import read_patients
 from fluffle.site.training_process.protocol import ChildRequest, Failure, Reply, TaskSource
 from fluffle.site.training_process.raw_columns import read_columns
@@ -34,8 +35,9 @@ from fluffle.worker.engines.runtime import configure
 from fluffle.worker.files.study_data import match_study_data
 from fluffle.worker.services.turn_answers import sanitise_metrics
 from fluffle.worker.tasks import data_description, registry
+from fluffle.worker.tasks.array_task import ArrayTask
 from fluffle.worker.tasks.task import Task
-from fluffle.worker.training.interface import LocalTrainer, ScoringTrainer
+from fluffle.worker.training.interface import Job, LocalTrainer, ScoringTrainer
 from fluffle.worker.training.local_baseline import plan_alone
 from fluffle.worker.training.progress import beat
 
@@ -61,6 +63,8 @@ class RequestHandler:
         self._validates = False
         self._by_patient = False
         self._sends_nothing = False
+        #: By the task's method. Counting many groups takes long.
+        self._patients: dict[str, int | None] = {}
 
     def ask(self, request: ChildRequest[Reply], check: object = None) -> Reply | Failure:
         """As ``Child.ask``, but nothing can interrupt it."""
@@ -100,12 +104,15 @@ class RequestHandler:
                 return _load(request)
             case protocol.Open():
                 self._plan = request.plan.plan
+                self._patients.clear()
                 self._file = file_of(type(self._task))
                 return protocol.Done()
             case protocol.Describe():
                 return _description_of(self._task)
             case protocol.MarkRows():
                 return marks_of(self._task, request.salt)
+            case protocol.CountPatients():
+                return protocol.PatientCount(patients=self._count_patients(request.job))
             case protocol.ReadColumns():
                 return read_columns(request.plan.plan)
             case protocol.ReadPatients():
@@ -115,6 +122,19 @@ class RequestHandler:
             case protocol.ReadChunk():
                 return self._scratch.read(request)
         return self._compute(request)
+
+    def _count_patients(self, job: Job | None) -> int | None:
+        part = "test" if job is None else "dataset"
+        if part not in self._patients:
+            self._patients[part] = count_patients(self._task, part)
+        patients = self._patients[part]
+        if job is None or isinstance(self._task, ArrayTask):
+            return patients
+        training = self._plan.training
+        if steps := job.steps or (None if job.epochs else training.steps):
+            seen = steps * training.batch_size  # a few small steps miss most patients
+            return seen if patients is None else min(seen, patients)
+        return patients
 
     def _compute(self, request: ChildRequest[Any]) -> protocol.Value:
         match request:

@@ -12,7 +12,14 @@ from fluffle.schemas.tensors import model_groups, spec, spec_mismatch
 from fluffle.schemas.weights.extras import checked_extras
 from fluffle.site.policy.rules import MADE_BY_STEPS
 from fluffle.site.training_process.process import InvalidReply
-from fluffle.site.training_process.protocol import Evaluate, Initialise, Score, Train, Trained
+from fluffle.site.training_process.protocol import (
+    CountPatients,
+    Evaluate,
+    Initialise,
+    Score,
+    Train,
+    Trained,
+)
 from fluffle.site.training_process.task_proxy import TaskProxy
 from fluffle.worker.metrics.predictions import Array
 from fluffle.worker.training.interface import ALL, Job, Scope, TrainingResult
@@ -61,6 +68,14 @@ class TrainerProxy:
         """See ``ScoringTrainer``."""
         found = self.task.ask(self.plan, Score(weights=weights, scope=scope))
         return found.scores, found.truth
+
+    def patients(self, examples: int, job: Job | None = None) -> int:
+        """Returns from how many patients a result of so many examples can come at most.
+
+        job: that of a training; None for a measurement.
+        """
+        patients = self.task.ask(self.plan, CountPatients(job=job)).patients
+        return examples if patients is None else min(examples, patients)
 
     def _fault_of(self, trained: Trained, weights: Tensors) -> str | None:
         """Returns what could pass the policy by its name, without having been clipped."""
