@@ -41,7 +41,7 @@ pytest.register_assert_rewrite(
     "tests.site.gate_harness",
     "tests.site.proposals",
     "tests.site.scripted_leader",
-    "tests.stored.release_3bd0e44",
+    "tests.stored.checks",
     "tests.worker.engines.torch_turns",
 )
 

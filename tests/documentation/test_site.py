@@ -52,7 +52,7 @@ def test_drawings_are_handed_to_the_script_that_draws(site: Path) -> None:
 
 
 def test_every_page_of_an_earlier_release_has_its_address(site: Path) -> None:
-    earlier = text_of("tests/stored/247bfdc6/pages.txt").replace(".md", ".html").split()
+    earlier = text_of("tests/documentation/earlier_pages.txt").replace(".md", ".html").split()
     assert [page for page in earlier if not (site / page).is_file()] == []
 
 

@@ -46,12 +46,3 @@ def ask(run: Path, sql: str) -> list[Any]:
 
 def versions(run: Path) -> list[str]:
     return [one for (one,) in ask(run, "SELECT weights_sha256 FROM versions ORDER BY version")]
-
-
-def assert_site_is_kept(site: str, expected: dict) -> None:
-    """A site has the decisions and the audit log that its release has stored."""
-    for study in asked("site", "studies", site)["studies"]:
-        before = expected[f"study {study['name']}"]
-        assert (study["state"], study["sha256"]) == (before["state"], before["sha256"])
-    audit = asked("audit", "verify", f"{site}/audit.jsonl")
-    assert [audit["entries"], audit["head"]] == expected["audit"]

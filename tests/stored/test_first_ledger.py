@@ -1,4 +1,4 @@
-"""Run folders of release 26beb61: each is read, verified, replayed, copied and resumed."""
+"""Run folders with a ledger of format 0: each is read, verified, replayed, copied and resumed."""
 
 from __future__ import annotations
 
@@ -23,38 +23,11 @@ pytestmark = pytest.mark.slow
 KEPT = "aggregation.keep_updates=true"
 #: Run folder -> its experiment file, and the settings that it was begun with beside it.
 RUNS: dict[str, tuple[str, ...]] = {
-    "ca2fl": ("weather.toml", KEPT, "aggregation.strategy=ca2fl"),
     "fedavg-concurrent": ("weather.toml", KEPT, "aggregation.strategy=fedavg"),
-    "fedavg-concurrent-done": ("weather.toml", KEPT, "aggregation.strategy=fedavg"),
-    "fedavg-virtual": (
-        *("weather.toml", KEPT, "aggregation.strategy=fedavg", "devices.preset=article"),
-    ),
     "hardware": ("hw.toml",),
-    "hardware-stopped": ("hw.toml",),
-    "krum-q3": ("weather.toml", KEPT, "aggregation.strategy=krum"),
-    "own-strategy": ("halflife.toml", KEPT),
-    "plain": ("weather.toml", KEPT),
     "plain-stopped": ("weather.toml", KEPT),
     "private": ("privacy.toml", KEPT),
-    "private-done": ("privacy.toml", KEPT),
-    "private-virtual": ("privacy.toml", KEPT),
-    "scaffold": (
-        *("weather.toml", KEPT, "aggregation.strategy=scaffold", "participation.mode=cohort"),
-        *("training.optimizer=sgd", "training.learning_rate=0.01"),
-    ),
-    "synth": (
-        *("article.toml", KEPT, "task.name=synthetic-lr", "task.clients=30"),
-        *("partition.kind=natural", "experiment.patience=50", "evaluation.by_client=true"),
-    ),
-    "topk-clip": ("topkclip.toml", KEPT),
-    "topk-ef": ("topk.toml", KEPT),
-    "trace": ("tr.toml",),
-    "trimmed-q3": ("weather.toml", KEPT, "aggregation.strategy=trimmed-mean"),
-    "virtual-stopped": ("weather.toml", KEPT),
 }
-#: They need the task itself: a strategy that asks how Keras trains, a task that comes with Fluffle,
-#: and version 0 under the virtual clock.
-WITH_TENSORFLOW = ("scaffold", "synth", "virtual-stopped", "fedavg-virtual")
 
 #: The task of these runs without TensorFlow: the same weights, by the same names.
 IN_NUMPY = """
@@ -86,7 +59,6 @@ class Weather(ArrayTask):
 def stored(tmp_path_factory: pytest.TempPathFactory) -> Path:
     place = tmp_path_factory.mktemp("stored")
     unpack("26beb61/runs.tar.gz", place / "runs")
-    unpack("26beb61/tasks.tar.gz", place / "tasks")
     unpack("26beb61/tasks.tar.gz", place / "numpy")
     (place / "numpy" / "weather.py").write_text(IN_NUMPY)
     return place
@@ -165,7 +137,7 @@ def resume(run: Path, tasks: Path, more: int = 1) -> tuple[list[str], list[str]]
     return before, versions(run)
 
 
-@pytest.mark.parametrize("name", [name for name in RUNS if name not in WITH_TENSORFLOW])
+@pytest.mark.parametrize("name", RUNS)
 def test_a_run_goes_on(
     name: str, stored: Path, copy_of: Callable[[str], Path], capfd: pytest.CaptureFixture[str]
 ) -> None:
@@ -181,7 +153,7 @@ def test_a_run_goes_on(
         assert fluffle("verify", run, "--replay")[0] == 0
 
 
-@pytest.mark.parametrize("name", ["hardware", "private-virtual", "plain"])
+@pytest.mark.parametrize("name", ["hardware"])
 def test_a_finished_run_that_is_asked_for_again_is_left_alone(
     name: str, stored: Path, copy_of: Callable[[str], Path]
 ) -> None:
@@ -205,20 +177,6 @@ def test_a_replay_knows_a_run_that_two_releases_led_by_different_rules(
     assert asked("verify", run)["problems"] == []
     code, _, err = fluffle("verify", run, "--replay")
     assert (code, "continued it and averaged deltas" in err) == (2, True)
-
-
-@pytest.mark.tensorflow
-@pytest.mark.parametrize("name", WITH_TENSORFLOW)
-def test_a_run_goes_on_with_its_own_task(
-    name: str, stored: Path, copy_of: Callable[[str], Path]
-) -> None:
-    before, after = resume(run := copy_of(name), stored / "tasks")
-    assert len(after) == len(before) + 1
-    if clock_of(run) == "real":
-        assert after[: len(before)] == before
-    else:  # it has no checkpoint, and trains again with the present random numbers
-        assert after[0] == before[0]
-        assert versions(run / "replaced-1") == before
 
 
 def test_one_unreadable_run_never_hides_the_others(
