@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import pkgutil
 import re
 from pathlib import Path
 
@@ -27,6 +28,19 @@ def test_every_public_name_has_one_example_that_uses_it() -> None:
     assert {path.stem for path in public_names.EXAMPLES.glob("*.py")} == set(NAMES_BY_EXAMPLE)
     for example, names in NAMES_BY_EXAMPLE.items():
         assert set(names) <= set(re.findall(r"\bfl\.(\w+)", code_of(example))), example
+
+
+def test_every_python_name_in_the_manual_exists() -> None:
+    pages = Path(__file__).parents[2].glob("docs/**/*.md")
+    text = "\n".join(page.read_text() for page in pages)
+    names = {f"fluffle.{name}" for name in re.findall(r"(?<![\w./-])fl\.(\w+)", text)}
+    # A name that ends in lower case may be that of a queue.
+    names |= {*re.findall(r"`(fluffle(?:\.\w+)*\.[A-Z]\w+)`", text)}
+    for module, listed in re.findall(r"from (fluffle[\w.]*) import (\w+(?:, \w+)*)", text):
+        names |= {f"{module}.{name}" for name in listed.split(", ")}
+    assert {"fluffle.run", "fluffle.schemas.codec.decode"} < names
+    for name in sorted(names):
+        pkgutil.resolve_name(name)
 
 
 def test_every_public_function_documents_all_its_arguments_and_its_result() -> None:

@@ -78,6 +78,6 @@ def test_a_run_keeps_the_rows_with_which_it_began(tmp_path: Path) -> None:
     assert fl.load("run").summary["versions"] == 1
     before = json.loads(Path("rows.json").read_text())
     now = runpy.run_path("twice.py")["held_out"]()
-    for versions in (2, 3):
+    for last in (2, 3):
         for folder, rows in ((Path("run"), before), (tmp_path / "new", now)):
-            assert measured(folder, versions) == [sum(rows["second"]), sum(rows["uneven"])]
+            assert measured(folder, last) == [sum(rows["second"]), sum(rows["uneven"])]

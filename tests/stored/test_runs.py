@@ -29,6 +29,7 @@ STOPPED = {
     "balanced 5": ("89be8c91", "default-virtual-stopped"),
     "balanced 5, real clock": ("89be8c91", "real-real-stopped"),
 }
+PAUSE = "participation.pause_s=[0.3,0.5]"
 each_run = pytest.mark.parametrize(("release", "name"), STOPPED.values(), ids=STOPPED)
 
 
@@ -46,7 +47,7 @@ def test_a_run_continues_without_training_again(release: str, name: str) -> None
 @pytest.mark.parametrize(
     ("release", "name", "keys"),
     [
-        ("6f1d0fa", "state-stopped", ("state.toml", "--set", "experiment.versions=5")),
+        ("6f1d0fa", "state-stopped", ("state.toml", "--set", PAUSE, "--set", "versions=5")),
         ("9a5bdb99", "states-real-sent", ("states.toml",)),
     ],
     ids=["on the workers' disk", "in the ledger"],

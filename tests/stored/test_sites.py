@@ -56,6 +56,9 @@ def test_a_study_has_the_hash_that_sites_have_approved() -> None:
 def test_a_stored_approval_trains(site: str) -> None:
     """These policies have no [code], so the approved studies now run in the sandbox."""
     need_sandbox()
+    # The archives name their data below this link, which the sandbox does not have.
+    for file in [*Path(site).rglob("*.json"), *Path(site).rglob("site.toml")]:
+        file.write_text(file.read_text().replace("/proc/self/cwd", str(Path.cwd())))
     studies = asked("site", "studies", site)["studies"]
     approved = [one for one in studies if one["state"] == "approved"]
     without_torch = [one for one in approved if "import torch" not in str(one["files"])]
@@ -70,7 +73,8 @@ def test_a_stored_approval_trains(site: str) -> None:
 @of_release("9a5bdb99")
 @pytest.mark.parametrize("step", ["new log", "left federation", "new folder"])
 def test_an_account_is_rebuilt_from_the_logs(step: str, tmp_path: Path) -> None:
-    total = f"have used epsilon {expected_of('9a5bdb99')['sites/east']['study private']['epsilons'][-1]} for"
+    epsilons = expected_of("9a5bdb99")["sites/east"]["study private"]["epsilons"]
+    total = f"have used epsilon {epsilons[-1]} for"
     site = shutil.copytree("sites/east", tmp_path / "east")
     records = site / "federations/second" if step == "left federation" else site
     records.mkdir(parents=True, exist_ok=True)
