@@ -200,13 +200,7 @@ class CustomStrategy:
         return self._changed("on_evaluation", state, version, metrics)
 
     def _broadcast(self, state: State) -> Tensors:
-        own = self._own(state)
-        try:
-            extras = self._read("broadcast", own)
-        except _ChangesState as change:
-            # Releases before 0.8.0 allowed this, so such a program must go on running.
-            self._writes.warn(f"{change} A resumed run and a replay do not have this change.")
-            extras = self._call("broadcast", self._visible(own))
+        extras = self._read("broadcast", self._own(state))
         return checked_extras(extras, self._error_prefix("broadcast"), may_replace_weights=True)
 
     def _wants(self, model: Tensors) -> Tensors:
@@ -296,11 +290,11 @@ class CustomStrategy:
         except UserError as error:
             if isinstance(error.__cause__, ValueError) and "read-only" in str(error.__cause__):
                 text = f"{error}, because {remedy}, or in a copy."
-                raise _ChangesState(text) from error.__cause__
+                raise UserError(text) from error.__cause__
             raise
         for key in views | given:
             if given.get(key) is not views.get(key):
-                raise _ChangesState(f"{self._name_of(verb)} has changed {key}, but {remedy}.")
+                raise UserError(f"{self._name_of(verb)} has changed {key}, but {remedy}.")
         return result
 
     def _checked(self, verb: str, state: object, model: Tensors) -> State:
@@ -338,10 +332,6 @@ class CustomStrategy:
     def _call(self, verb: str, *arguments: Any, **named: Any) -> Any:
         method = getattr(self.strategy, verb)
         return call_plugin("strategy", self.strategy, lambda: method(*arguments, **named))
-
-
-class _ChangesState(UserError):
-    """A method that may only read the state has tried to change it."""
 
 
 def _read_only(array: Array) -> Array:

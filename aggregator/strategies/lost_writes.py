@@ -119,13 +119,9 @@ class StepWatch:
         raise UserError(f"{self._step_name} {text}")
 
     def _warn(self, text: str) -> None:
-        self.warn(f"{self._step_name} {text}")
-
-    def warn(self, text: str) -> None:
-        """Warn of a lost write, unless this run has done so already."""
         if not self._has_warned:
             self._has_warned = True
-            warn(_log, "%s", text)
+            warn(_log, "%s", f"{self._step_name} {text}")
 
 
 def _missed(call: _Call, keys: list[str], result: State) -> Iterator[str]:

@@ -85,9 +85,6 @@ class Run:
         'metrics.csv'
     """
 
-    #: For a ``Run`` that an earlier release has pickled.
-    _of_script: tuple[Any, Any] = (None, None)
-
     def __init__(
         self,
         folder: str | Path,

@@ -213,27 +213,14 @@ def test_an_attribute_that_is_computed_once_is_no_state(here: Path) -> None:
         ("Late", "Late.step in mine.py writes server/m into the old state after next_version"),
         ("LateModel", "writes model/trainable/w into the old state after next_version"),
         ("Anew", "writes server/m into the state that it gets, but returns another state"),
+        ("Broadcasts", r"broadcast in mine.py has changed server/sent, but only accept\(\) and"),
+        ("BroadcastsInPlace", r"mine.py, line \d+: .*read-only, because only accept\(\) and"),
     ],
 )
 def test_a_write_that_cannot_last_is_refused(here: Path, strategy: str, said: str) -> None:
     with pytest.raises(fl.UserError, match=said) as caught:
         run(here, strategy)
     assert "\n" not in str(caught.value)
-
-
-@pytest.mark.parametrize(
-    ("strategy", "said"),
-    [
-        ("Broadcasts", r"broadcast in mine.py has changed server/sent, but only accept\(\) and"),
-        ("BroadcastsInPlace", r"mine.py, line \d+: .*read-only, because only accept\(\) and"),
-    ],
-)
-def test_a_write_in_broadcast_still_runs_with_one_warning(
-    here: Path, strategy: str, said: str
-) -> None:
-    with pytest.warns(UserWarning, match=said) as caught:
-        assert run(here, strategy).status == "finished"
-    assert sum(issubclass(one.category, UserWarning) for one in caught) == 1
 
 
 @pytest.mark.parametrize("strategy", ["OwnName", "OwnNameLater"])
