@@ -75,7 +75,7 @@ def _is_cross_entropy(probe: TaskProbe, result: StepResult) -> bool:
     outputs, y = result.outputs.float().cpu(), result.batch.y.long().cpu()
     with suppress(IndexError):
         entropy = F.cross_entropy(outputs, y, ignore_index=probe.objective.resolved.ignored)
-        return entropy.allclose(result.loss.float().cpu(), rtol=ROUNDING, equal_nan=True)
+        return bool(entropy.allclose(result.loss.float().cpu(), rtol=ROUNDING, equal_nan=True))
     return False
 
 
