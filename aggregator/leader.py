@@ -416,7 +416,7 @@ class Leader:
                     with self._traces.issuing(assignments) as envelopes:
                         self._assign(envelopes, effect)
             case Finish(status, detail, unused, unfinished):
-                self._participants.finish()
+                self._participants.finish(status)
                 ledger.finish(status, detail, unused, self._intake.unacked, elapsed_s, unfinished)
                 self._intake.ack()
                 self.outcome = status

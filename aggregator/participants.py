@@ -9,7 +9,7 @@ from collections import deque
 from dataclasses import replace
 from itertools import chain
 
-from fluffle.aggregator.best_version_sender import publish_best
+from fluffle.aggregator.best_version_sender import headers_of_last, publish_best
 from fluffle.aggregator.coordinator.blame import MAX_CRASHES
 from fluffle.aggregator.coordinator.coordinator import Coordinator
 from fluffle.aggregator.coordinator.effects import (
@@ -37,7 +37,6 @@ from fluffle.schemas.decoded_headers import lost_version_in
 from fluffle.schemas.messages import FromWorker
 from fluffle.schemas.wire.field_types import is_site
 from fluffle.schemas.wire.headers import (
-    BEST_FOLLOWS,
     CRASHED,
     EXAMPLES,
     MAX_STALENESS,
@@ -297,8 +296,8 @@ class Participants(Observer):
             headers |= verdict_headers(run_id, newest_verdicts(self._ledger, run_id, sites))
             newest = self._coordinator.admission.residents
             headers |= answered_header(sites, {s for s in sites if newest.get(s) == model.version})
-            if model.final and (self._ledger.best() or self._ledger.has_site_results()):
-                headers[BEST_FOLLOWS] = 1
+            if model.final:
+                headers |= headers_of_last(self._ledger)
         if headers:
             envelope = replace(envelope, headers={**envelope.headers, **headers})
         self._last_model = envelope if sites and model.final else None
@@ -313,12 +312,12 @@ class Participants(Observer):
             envelope = replace(envelope, content=model.model_copy(update={"release": RELEASE}))
         self._port.publish_model(envelope)
 
-    def finish(self) -> None:
+    def finish(self, status: str) -> None:
         """At the end of a run: send sites the best version."""
         self.save()
         if self._last_model is not None:
             self._ledger.check_lead()
-            publish_best(self._ledger, self._last_model, self.send_model)
+            publish_best(self._ledger, self._last_model, self.send_model, status)
 
 
 def _count(envelope: Envelope, header: str) -> int:

@@ -26,6 +26,7 @@ class ModelHeaders:
     resumed_from: int | None
     best_follows: bool
     best_version: int | None
+    best_is_result: bool
     #: By the update's id.
     verdicts: Mapping[str, str]
     #: For ``answered_in``, which needs the plan's sites, too.
@@ -43,9 +44,15 @@ class ModelHeaders:
             resumed_from=_number(headers.get(names.RESUMED_FROM)),
             best_follows=names.BEST_FOLLOWS in headers,
             best_version=_number(headers.get(names.BEST_VERSION)),
+            best_is_result=names.BEST_IS_RESULT in headers,
             verdicts=verdicts_in(run_id, headers),
             answered_marks=str(headers.get(ANSWERED, "")),
         )
+
+    @property
+    def result_version(self) -> int | None:
+        """For a last version: the run's result, or None as long as a later message must name it."""
+        return self.best_version if self.best_is_result else self.order.version
 
     def is_too_stale(self, staleness: int) -> bool:
         """Returns whether the aggregator rejects an update that is so many versions old."""

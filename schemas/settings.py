@@ -66,7 +66,7 @@ class ExperimentTable(Table):
     #: Stop when an evaluation reaches this accuracy, on the validation examples (task.validation).
     target_accuracy: Annotated[Fraction | None, MayChange()] = None
     #: Stop after this many evaluations in a row without a better result. best_by says how results
-    #: are compared.
+    #: are compared. With this key, the run's model is its best version.
     patience: Annotated[int | None, MayChange()] = Field(None, ge=1)
     #: For patience, a result counts as better only if it improves the best earlier result by more
     #: than this number.

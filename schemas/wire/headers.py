@@ -23,6 +23,8 @@ BEST_FOLLOWS = "best_follows"
 #: The number of the best version. Unless it is the last one, its tensors come with this prefix.
 BEST_VERSION = "best_version"
 BEST_TENSORS = f"{BEST_VERSION}/"
+#: The run's result is its best version, and not its last one.
+BEST_IS_RESULT = "best_is_result"
 #: The leader keeps the states of pooled clients (``client_states.StateOffer``).
 STATE_OFFER = "state_offer"
 #: The parts of ``WorkerNews``. ``RESTING`` has its backoffs.

@@ -1,4 +1,4 @@
-"""Stores a run's best version at a site, beside the last one."""
+"""Stores a run's best version at a site, beside its result."""
 
 from __future__ import annotations
 
@@ -9,10 +9,9 @@ from pathlib import Path
 from fluffle.base.errors import describe, reraise_if_fatal
 from fluffle.broker import Closed, Recalled
 from fluffle.schemas import GlobalModel, UserError
-from fluffle.schemas.wire.headers import BEST_TENSORS
 from fluffle.site.service.context import SiteContext
-from fluffle.site.service.model_store import ModelStore
-from fluffle.site.service.personal_states import state_for
+from fluffle.site.service.model_store import ModelStore, weights_of
+from fluffle.site.service.personal_states import has_separate_model, state_for
 from fluffle.site.training_process.trainer_proxy import TrainerProxy
 from fluffle.worker.services.model_receiver import ReceivedModel
 from fluffle.worker.tasks.task_hash_check import OtherTask
@@ -26,14 +25,17 @@ def keep_best_version(
 ) -> None:
     """received: the last version, whose message has the best one. Nothing leaves the site."""
     last = received.model
-    if not ModelStore(folder, last).lacks_best() or site.gate.policy.objection_to(last.plan):
+    result = received.headers.result_version
+    if not ModelStore(folder, last, result).lacks_best() or site.gate.policy.objection_to(
+        last.plan
+    ):
         return
     try:
         site.choose_task(last.plan)
         whole = site.with_weights(received)
         if whole is None or whole.model.version != last.version:
             raise UserError("its download did not end")
-        file = _store(site, whole.model, version, ModelStore(folder, whole.model))
+        file = _store(site, whole.model, version, ModelStore(folder, whole.model, result))
         _log.info(f"the best version, {version}, is stored in {file}")
     except (OtherTask, Recalled):
         pass  # the site has refused this run
@@ -46,12 +48,13 @@ def keep_best_version(
 
 
 def _store(site: SiteContext, last: GlobalModel, version: int, kept: ModelStore) -> Path:
-    prefix = "" if version == last.version else BEST_TENSORS
-    weights = {k.removeprefix(prefix): a for k, a in last.tensors.items() if k.startswith(prefix)}
+    weights = weights_of(last, version)
     if not weights:
         raise UserError("the aggregator could not send it. The organiser can export it")
     plan = site.task_choice.own_plan(last.plan)
     state = state_for(site.states, last, site.client)
     scope = Scope(version, at_site=True, state=state)
     metrics, _ = TrainerProxy(site.task, plan).evaluate(weights, scope)
+    if has_separate_model(plan):  # it would take the place of every version
+        state = None
     return kept.add_best(partial(site.task.ask, plan), state, version, weights, metrics)

@@ -1,4 +1,4 @@
-"""What a site does with the last version of a run."""
+"""What a site does with the last version of a run, and with the run's result."""
 
 from __future__ import annotations
 
@@ -10,72 +10,81 @@ from pathlib import Path
 
 from fluffle.base.errors import describe, reraise_if_fatal
 from fluffle.broker import Closed, Recalled
-from fluffle.schemas import Plan, UserError
+from fluffle.schemas import GlobalModel, Plan, UserError
 from fluffle.schemas.messages import ModelNotice
 from fluffle.site.measurements.held_out_metrics import HeldOut, measure
 from fluffle.site.measurements.local_baseline import Candidate, Comparison, compare_models
 from fluffle.site.policy.rules import LocalBaseline
 from fluffle.site.service.context import SiteContext
-from fluffle.site.service.model_store import ModelStore
+from fluffle.site.service.model_store import ModelStore, weights_of
 from fluffle.site.service.participation import Participation
-from fluffle.site.service.personal_states import state_for
+from fluffle.site.service.personal_states import has_separate_model, state_for
 from fluffle.site.training_process.process import Interrupted
 from fluffle.site.training_process.trainer_proxy import TrainerProxy
 from fluffle.worker.services.model_receiver import ReceivedModel
 from fluffle.worker.tasks.task_hash_check import OtherTask
+from fluffle.worker.training.algorithms.registry import own_model
 from fluffle.worker.training.interface import Job, Scope
 from fluffle.worker.training.local_baseline import train_alone
 
 _log = logging.getLogger(__name__)
 
 
-def keep_last_version(
-    site: SiteContext, received: ReceivedModel, folder: Path | None, part: Participation | None
+def keep_result(
+    site: SiteContext,
+    received: ReceivedModel,
+    folder: Path | None,
+    part: Participation | None,
+    shares: bool,
 ) -> None:
-    """Measure and store a run's last version, also if the site was away when the run ended.
+    """Measure and store a run's result, also if the site was away when the run ended. Until the
+    result is known, the last version stands in for it.
 
-    part: None if the site was away.
+    part: None if the site was away. shares: whether the last version's metrics are still due.
     """
     model = received.model
     plan = model.plan
     if not plan.admits(site.client) or site.gate.policy.objection_to(plan):
         return
-    kept = ModelStore(folder, model) if folder else None
+    result = received.headers.result_version
+    kept = ModelStore(folder, model, result) if folder else None
     is_wanted = kept is not None and not kept.is_stored()
     compares = kept is not None and bool(site.gate.policy.alone) and not kept.is_compared()
     measures = not plan.task.holds_nothing_out
-    compares = compares and measures
-    if not (is_wanted or compares or (part and site.gate.policy.evaluation)):
+    compares = compares and measures and result is not None
+    shares = shares and part is not None
+    if not (is_wanted or compares or (shares and site.gate.policy.evaluation)):
         return
-    lacking = f"the last version of run {model.run.run_id}"
+    lacking = f"the model of run {model.run.run_id}"
     try:
         site.choose_task(plan)
         if isinstance(model, ModelNotice):
             whole = site.with_weights(received)
             if whole is None or not whole.model.final:
                 raise UserError("its download did not end")
-            keep_last_version(site, whole, folder, part)
+            keep_result(site, whole, folder, part, shares)
             return
         plan = site.task_choice.own_plan(plan)
         state = state_for(site.states, model, site.client)
-        scope = Scope(model.version, at_site=True, state=state)
-        measured = HeldOut({}, 0)
-        if measures:
-            trainer = TrainerProxy(site.task, plan)
-            measured = measure(trainer, model.tensors, scope, site.gate.policy)
-            measured = measured._replace(overlap=site.overlap.finding)
-        if part:
-            part.contribution.measured_last(measured.metrics)
-            part.share(model, measured)
-        if kept is not None and is_wanted:
+        last = Candidate(model.tensors, Scope(model.version, at_site=True, state=state))
+        of_last = None
+        if part and shares:
+            of_last = _measured(site, plan, last)
+            part.contribution.measured_last(of_last.metrics)
+            part.share(model, of_last)
+        if kept is None:
+            return
+        stored = _as_stored(plan, model, last, kept.version)
+        if is_wanted:
+            measured = of_last if of_last and stored is last else _measured(site, plan, stored)
             ask = partial(site.task.ask, plan)
             file = kept.store(ask, state, measured, part.contribution if part else None)
-            site.gate.record("kept", run_id=model.run.run_id, version=model.version)
-            result = measured if measures else "this final model has no held-out examples"
-            _log.info(f"version {model.version} is stored in {file}; {result}")
-        if kept is not None and compares:
+            site.gate.record("kept", run_id=model.run.run_id, version=kept.version)
+            said = measured if measures else "this final model has no held-out examples"
+            _log.info(f"version {kept.version} is stored in {file}; {said}")
+        if compares:
             lacking = "the comparison with training alone"
-            kept.add(_compare_with_alone(site, plan, Candidate(model.tensors, scope)))
+            kept.add(_compare_with_alone(site, plan, stored, model.version))
             _log.info(f"the report in {kept.folder} now compares both models")
     except (OtherTask, Recalled):
         pass  # the site has refused this run
@@ -88,9 +97,27 @@ def keep_last_version(
         )
 
 
-def _compare_with_alone(site: SiteContext, plan: Plan, federated: Candidate) -> Comparison:
+def _as_stored(plan: Plan, message: GlobalModel, last: Candidate, version: int) -> Candidate:
+    """Returns the model that the site's file will have for this version."""
+    weights, state = weights_of(message, version), last.scope.state
+    if has_separate_model(plan) and state:
+        weights = own_model(plan, state, weights)
+    elif version == message.version:
+        return last
+    return Candidate(weights, replace(last.scope, version=version))
+
+
+def _measured(site: SiteContext, plan: Plan, model: Candidate) -> HeldOut:
+    if plan.task.holds_nothing_out:
+        return HeldOut({}, 0)
+    found = measure(TrainerProxy(site.task, plan), *model, site.gate.policy)
+    return found._replace(overlap=site.overlap.finding)
+
+
+def _compare_with_alone(
+    site: SiteContext, plan: Plan, federated: Candidate, versions: int
+) -> Comparison:
     """Train alone, and compare both models. Raises: UserError; the errors of the task."""
-    versions = federated.scope.version
     turns = (site.gate.policy.alone or LocalBaseline()).turns or max(1, versions)
     _log.info(f"training alone for {turns:,} turns, of which nothing is sent")
     trainer = TrainerProxy(site.task, plan, alone=True)

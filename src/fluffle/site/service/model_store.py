@@ -1,4 +1,4 @@
-"""Stores the last and the best version of a run at a site, ready to load, with a short report.
+"""Stores the result and the best version of a run at a site, ready to load, with a short report.
 
 The files are::
 
@@ -32,9 +32,11 @@ from fluffle.base.output_files import explain_os_errors
 from fluffle.schemas import GlobalModel, Tensors, tensors_sha256
 from fluffle.schemas.messages import ModelNotice
 from fluffle.schemas.tensors import model_groups
+from fluffle.schemas.wire.headers import BEST_TENSORS
 from fluffle.site.measurements.contribution import Contribution, format_metric
 from fluffle.site.measurements.held_out_metrics import HeldOut
 from fluffle.site.measurements.local_baseline import Comparison
+from fluffle.site.service.personal_states import has_separate_model
 from fluffle.site.training_process.copy_model_files import copy_model
 from fluffle.site.training_process.protocol import Save, Saved
 from fluffle.site.training_process.task_proxy import Ask
@@ -59,13 +61,21 @@ _LOADS = {
 }
 
 
-class ModelStore:
-    """The place of one run's last version at a site."""
+def weights_of(last: GlobalModel, version: int) -> Tensors:
+    """Returns the tensors of the last version, or of the best one that has come with it."""
+    prefix = "" if version == last.version else BEST_TENSORS
+    return {k.removeprefix(prefix): a for k, a in last.tensors.items() if k.startswith(prefix)}
 
-    def __init__(self, models: Path, model: GlobalModel) -> None:
+
+class ModelStore:
+    """The place of one run's result at a site."""
+
+    def __init__(self, models: Path, model: GlobalModel, version: int | None = None) -> None:
+        """model: the last version. version: the result, if it is the best one in this message."""
+        self.version = model.version if version is None else version
         self.folder = models / model.run.run_id
         self._model = model
-        self._weights = model_groups(model.tensors)
+        self._weights = model_groups(weights_of(model, self.version))
         self._sha256 = (
             model.sha256 if isinstance(model, ModelNotice) else tensors_sha256(self._weights)
         )
@@ -85,7 +95,7 @@ class ModelStore:
     def lacks_best(self) -> bool:
         """Returns whether the site has this version, but not yet the best one."""
         report = self._any_report()
-        return report.get("version") == self._model.version and _BEST not in report
+        return report.get("version") == self.version and _BEST not in report
 
     def add_best(
         self,
@@ -159,9 +169,10 @@ class ModelStore:
         model = self._model
         return {
             "run_id": model.run.run_id,
-            "version": model.version,
+            "version": self.version,
             "task": printable(model.plan.task.name, 200),
             "file": saved.name,
+            **({"personal": True} if has_separate_model(model.plan) else {}),
             "weights_sha256": self._sha256,
             "stored_at": datetime.now(UTC).isoformat(timespec="seconds"),
             "columns": saved.columns,
@@ -184,6 +195,10 @@ def _finite(metrics: Mapping[str, float]) -> dict[str, float | None]:
 def _lines(facts: Mapping[str, Any], metrics: Mapping[str, float]) -> list[str]:
     rows = [
         ("run", f"{facts['run_id']}, version {facts['version']}"),
+        (
+            "model",
+            facts.get("personal") and "this site's own, which it has trained beside this version",
+        ),
         ("task", facts["task"]),
         ("stored", facts["stored_at"]),
         ("load with", _LOADS[facts["file"]]),

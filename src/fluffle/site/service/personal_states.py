@@ -22,12 +22,17 @@ A state that must match the counted updates is in ``counted_states``.
 
 from __future__ import annotations
 
-from fluffle.schemas import GlobalModel, Tensors
+from fluffle.schemas import GlobalModel, Plan, Tensors
 from fluffle.site.service.counted_states import CountedStates
 from fluffle.worker.services.client_state_store import ClientStates
 
 #: The version and the attempt.
 Attempt = tuple[int, int]
+
+
+def has_separate_model(plan: Plan) -> bool:
+    """Returns whether a site's state has a whole model, which it stores instead of a version."""
+    return plan.training.algorithm == "ditto"
 
 
 def state_for(states: ClientStates, model: GlobalModel, site: str) -> Tensors | None:

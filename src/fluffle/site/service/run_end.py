@@ -12,7 +12,7 @@ from fluffle.base.memory import trim_memory
 from fluffle.schemas import GlobalModel
 from fluffle.site.service.best_version import keep_best_version
 from fluffle.site.service.context import SiteContext
-from fluffle.site.service.last_version import keep_last_version
+from fluffle.site.service.last_version import keep_result
 from fluffle.site.service.membership import Membership
 from fluffle.site.service.state_machine import SiteStateMachine
 from fluffle.worker.services.model_receiver import ReceivedModel
@@ -40,15 +40,19 @@ class SiteRunEnd:
         self._models_folder = models_folder
         #: The run and the number of the last final version, which is published more than once.
         self._measured = ("", -1)
+        #: The result that the newest of these messages has named.
+        self._result: int | None = None
 
     def on_final(self, received: ReceivedModel) -> bool:
-        """Measure and store the last version. Store the best one, or wait for it."""
+        """Measure the last version, and store the result. Store the best one, or wait for it."""
         model, headers = received
         part = self._membership.part_in(model)
-        if self._measured != (model.run.run_id, model.version):
+        is_new = self._measured != (model.run.run_id, model.version)
+        if is_new or self._result != headers.result_version:
             self._measured = model.run.run_id, model.version
+            self._result = headers.result_version
             self._machine.move("measure last", model)
-            keep_last_version(self._site, received, self._models_folder, part)
+            keep_result(self._site, received, self._models_folder, part, shares=is_new)
         if self._models_folder and (best := headers.best_version) is not None:
             keep_best_version(self._site, received, best, self._models_folder)
         elif self._models_folder and part and headers.best_follows:
