@@ -20,11 +20,11 @@ __all__ = ["site"]
 
 
 def test_the_stored_model_has_the_sites_own_layers_and_the_accuracy_of_its_report(
-    site: Path, said: list[str]
+    site: Path,
 ) -> None:
     import keras
 
-    # Given a site that keeps the bias, would share metrics, and an aggregator that takes none
+    # Given a site that keeps the bias, and shares no metrics
     federation = Scripted()
     personal = experiment(weights={"keep": ["*/bias"]})
     kernel = np.eye(4, 3, dtype=np.float32)
@@ -36,7 +36,7 @@ def test_the_stored_model_has_the_sites_own_layers_and_the_accuracy_of_its_repor
             1, final=True, experiment=personal, tensors={"trainable/dense/kernel": kernel}
         )
 
-    gate = Gate(federation.port, policy_of({"evaluation": {}}))
+    gate = Gate(federation.port, policy_of({}))
     service = SiteService(gate, "lab-3", models_folder=site / "models", on_turn=end_the_run)
     federation.publish(
         0, experiment=personal, tensors={"trainable/dense/kernel": WEIGHTS["trainable/0"]}
@@ -58,4 +58,3 @@ def test_the_stored_model_has_the_sites_own_layers_and_the_accuracy_of_its_repor
     # And only the update has left
     assert isinstance(federation.take(), ClientUpdate)
     assert gate.bytes_up == Envelope.of(sent[0]).size
-    assert any("the aggregator is of an earlier release" in line for line in said)

@@ -43,8 +43,7 @@ INPUTS = {
         Authority.WITHIN_LIMITS: """
             global-model.tensors global-model.version global-model.attempt global-model.final
             global-model.run header.run_id header.run_started header.epoch header.version
-            header.attempt header.answered
-            header.best_is_result
+            header.attempt header.answered header.best_is_result
             header.best_follows header.best_version global-model.site_states header.resumed_from
             plan.sends plan.extras plan.bits secure.max_value secure.scale
             request.subject request.run_id request.version request.model_sha256 request.protocol
@@ -52,7 +51,7 @@ INPUTS = {
         Authority.NO_EFFECT: """
             plan.residents plan.identity global-model.updates header.max_staleness header.verdicts
             header.plain_task_sha256 header.state_offer header.finished_turns header.resting
-            header.prefetch plan.scheduled_rate global-model.release
+            header.prefetch plan.scheduled_rate global-model.release header.release header.protocol
             proposal.sites proposal.sent_at proposal.packages
             retraction.study retraction.sent_at request.sites request.sent_at request.parts
         """,
