@@ -28,7 +28,9 @@ def without_bubblewrap(tmp_path, monkeypatch):
 
 
 def invite(policy=""):
-    Invitation("lab-1", "amqp://localhost", "fluffle", "word", policy=policy).write(Path("i.json"))
+    Invitation("lab-1", "amqp://lab-1@localhost", "fluffle", "word", policy=policy).write(
+        Path("i.json")
+    )
     return "site", "init", "i.json", "site"
 
 
