@@ -142,6 +142,13 @@ def test_a_link_into_the_data_works_through_another_name_of_their_drive(lab):
     assert "size 5" in lab.check()
 
 
+def test_the_data_may_be_named_by_a_path_that_only_the_service_can_follow(lab):
+    (lab.data / "rows").write_text("12345")
+    lab.data = Path("/proc/self/cwd/data")
+    lab.approve(task_with("metrics['size'] = len((self.data_dir / 'rows').read_text())"), SANDBOX)
+    assert "size 5" in lab.check()
+
+
 def test_no_alias_opens_a_sites_folder_that_lies_in_the_data(lab, tmp_path_factory):
     lab.data = lab.folder.parent
     (lab.folder / "password").write_text("secret")

@@ -118,7 +118,9 @@ def with_absolute_paths(source: TaskSource) -> TaskSource:
     task = source.task and ":".join(map(str, locate_class(source.task, Path())))
     data = source.data
     if data is not None:
-        data = data.resolve() if ".." in data.parts else data.absolute()
+        # Other links stay, because a cluster's node may know the data only by this path.
+        is_of_this_process = ".." in data.parts or data.is_relative_to("/proc")
+        data = data.resolve() if is_of_this_process else data.absolute()
     return source.model_copy(update={"task": task, "data": data})
 
 
