@@ -210,7 +210,9 @@ def lazy() -> nn.Module:
 
 
 def test_a_step_may_call_its_loss_and_modules_are_moved_for_a_lazy_model() -> None:
-    class Task(fl.torch_task(lazy, DATA, DATA, preprocess=Centred(), augment=Centred())):
+    members = {"preprocess": Centred(), "augment": Centred(), "batch_weight": "examples"}
+
+    class Task(fl.torch_task(lazy, DATA, DATA, **members)):
         loss = WEIGHTED
 
         def step(self, model: Any, batch: Any) -> Any:

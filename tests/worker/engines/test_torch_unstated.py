@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any
 
 import pytest
@@ -101,6 +102,15 @@ def test_another_mean_or_a_sum_needs_its_weight(name: str, size: int) -> None:
     model, found = turn(task_of(loss, y, batch_weight=weight), batch_size=size)
     per = len(y) if name == "sum" else 1
     assert found["loss"] == pytest.approx(loss(model(X), y).item() / per, rel=1e-5)
+
+
+def test_a_partial_of_the_cross_entropy_needs_no_statement(size: int) -> None:
+    loss = partial(F.cross_entropy, weight=WEIGHTS, ignore_index=0)
+    model, found = turn(task_of(loss, Y), batch_size=size)
+    right = (model(X).argmax(1) == Y)[Y > 0].float().mean()
+    assert found == pytest.approx(
+        {"loss": loss(model(X), Y).item(), "accuracy": right.item()}, 1e-5
+    )
 
 
 @pytest.mark.parametrize("ignored", [0, 255])

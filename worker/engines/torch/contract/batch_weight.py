@@ -32,8 +32,9 @@ def check_batch_weight(probe: TaskProbe) -> None:
     if _holds(_counts_targets, probe) or _holds(_is_weighted_mean, probe):
         raise UserError(
             "the loss is no mean over the examples, because some of them count more than others. "
-            f"State in the task what it divides by, as in {probe.weight_example()}. If all "
-            "examples should count equally, state batch_weight='examples'."
+            f"State in the task what it divides by, as in {probe.weight_example()}; with class "
+            "weights, that is the sum of the targets' weights. If all examples should count "
+            "equally, state batch_weight='examples'."
         )
 
 

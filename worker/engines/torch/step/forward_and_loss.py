@@ -36,7 +36,7 @@ from fluffle.worker.type_aliases import Nested
 BATCH_NORMS = (nn.BatchNorm1d, nn.BatchNorm2d, nn.BatchNorm3d, nn.SyncBatchNorm)
 _HALF = {"bfloat16": torch.bfloat16, "float16": torch.float16}
 #: The classes of PyTorch's loss functions.
-_CLASS_OF = {
+_CLASS_OF: dict[Any, Any] = {
     nn.functional.cross_entropy: nn.CrossEntropyLoss,
     nn.functional.nll_loss: nn.NLLLoss,
     nn.functional.multi_margin_loss: nn.MultiMarginLoss,
@@ -45,6 +45,7 @@ _CLASS_OF = {
     nn.functional.multilabel_soft_margin_loss: nn.MultiLabelSoftMarginLoss,
     nn.functional.soft_margin_loss: nn.SoftMarginLoss,
 }
+_OF_CLASSES = (nn.functional.cross_entropy, nn.functional.nll_loss)
 _OUTPUTS_OF: dict[Any, Outputs] = {
     nn.CrossEntropyLoss: "classes",
     nn.NLLLoss: "classes",
@@ -397,6 +398,8 @@ def _loss_of(task: TorchTask, device: torch.device) -> Measure:
         # Python turns ``loss = F.mse_loss`` in a class into a method.
         is_method = next(iter(inspect.signature(loss.__func__).parameters)) == "self"
         loss = loss if is_method else loss.__func__
+    if isinstance(loss, partial) and not loss.args and loss.func in _OF_CLASSES:
+        loss = _CLASS_OF[loss.func](**loss.keywords)  # the class shows its weights and reduction
     if isinstance(loss, nn.Module):
         if any(parameter.requires_grad for parameter in loss.parameters()):
             raise UserError(
