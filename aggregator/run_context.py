@@ -14,6 +14,7 @@ from fluffle.broker.tracing import OFF, Tracing
 from fluffle.plugins.registry import default_code_folder
 from fluffle.schemas import Experiment, Tensors
 from fluffle.schemas.metadata.provenance import DataDescription, TaskFingerprint
+from fluffle.schemas.metadata.surroundings import Surroundings
 
 
 @dataclass(frozen=True)
@@ -36,6 +37,8 @@ class RunContext:
     client_names: tuple[str, ...] = ()
     #: What the task does on a trial batch. None if this process has made no trial.
     trial: TaskFingerprint | None = None
+    #: The values that the user's classes read. None if this process has not loaded them.
+    surroundings: Surroundings | None = None
     #: Whether the run uses TensorFlow's kernels of oneDNN, as in ``Stage``.
     onednn: bool | None = None
     #: The layers of the task's Keras model, as JSON. The run folder stores them.

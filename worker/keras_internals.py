@@ -6,13 +6,17 @@ This module does not import Keras.
 from __future__ import annotations
 
 import sys
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
 from fluffle.worker.type_aliases import LossOrMetric, Tensor, Variable
 
 if TYPE_CHECKING:
     import keras
+
+_GLOBAL_STATE = "keras.src.backend.common.global_state"
+_SEED = "global_random_seed"
 
 
 def hide_tensorflow() -> None:
@@ -104,3 +108,20 @@ def as_loss(named: LossOrMetric) -> Any:
 
     loss = keras.losses.get(named)
     return loss if isinstance(loss, keras.Loss) else LossFunctionWrapper(loss)
+
+
+def keras_seed() -> int | None:
+    """Returns the last argument of ``set_random_seed`` in this thread, if Keras has kept it."""
+    state = sys.modules.get(_GLOBAL_STATE)
+    return None if state is None else state.get_global_attribute(_SEED)
+
+
+@contextmanager
+def keeping_keras_seed() -> Iterator[None]:
+    """After this context, ``keras_seed`` has the user's seed again, and not one of Fluffle."""
+    seed = keras_seed()
+    try:
+        yield
+    finally:
+        if state := sys.modules.get(_GLOBAL_STATE):
+            state.set_global_attribute(_SEED, seed)

@@ -60,3 +60,8 @@ def uncompiled() -> Any:
 def has_hooks(parameter: Tensor) -> bool:
     """Returns whether ``register_hook`` has given this parameter a function."""
     return bool(getattr(parameter, "_backward_hooks", None))
+
+
+def writes_to(tensor: Tensor) -> int:
+    """Returns how often the tensor was changed in place."""
+    return int(tensor._version)

@@ -9,11 +9,10 @@ The process that launches a run describes the data, because the aggregator does 
 
 Comments, empty lines and line ends do not count as changes. These changes are not noticed:
 
-- A constant in a script that leaves the loss of a trial batch as it is, because it affects only a
-  metric, the backward pass or a rare augmentation.
 - Installed packages, and modules that are loaded with ``importlib``.
-- A model that is passed to ``keras_task``, and the weights of one that is passed to ``torch_task``.
-- The inputs of a PyTorch ``Dataset``, of which only the length and the labels are compared.
+- Files and environment variables that a method reads while it trains or evaluates.
+- Objects of libraries that ``worker/tasks/surroundings/libraries.py`` does not know.
+- First weights that an unseeded script has drawn from another distribution of the same scale.
 - In an array of more than 256 MiB, the examples outside an evenly spaced sample.
 - The code and data of separate workers and sites. Their readers do not restore the earlier order of
   columns and classes either, as those of the launching process do.
@@ -23,7 +22,6 @@ from __future__ import annotations
 
 import json
 import logging
-from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path, PurePosixPath
 from typing import Any
@@ -35,13 +33,12 @@ from fluffle.aggregator.run_context import RunContext
 from fluffle.base.command_lines import another_folder
 from fluffle.base.durable_files import make_folders, replace_file
 from fluffle.base.errors import printable
-from fluffle.base.logs import warn
-from fluffle.plugins.captured_globals import hash_used_globals
 from fluffle.plugins.code_files import CodeFiles, code_sha256, files_of, hashes_of
 from fluffle.plugins.normalised_code import normalise_code
 from fluffle.plugins.user_code import is_custom
 from fluffle.schemas import Experiment, UserError
 from fluffle.schemas.metadata.provenance import SPLIT_RULES, ProvenanceStage
+from fluffle.schemas.metadata.surroundings import Surroundings
 
 _log = logging.getLogger(__name__)
 
@@ -154,10 +151,11 @@ def describe_change(run: RunContext, meta: dict[str, str]) -> str | None:
             )
             if stage.data.split_rules == 1:
                 change += " (if only split() differs since 0.5.0, set FLUFFLE_SPLIT_RULES=1)"
-        if change is None and (difference := stage.other_trial(run.trial)):
+        if change is None and (difference := stage.other_task(run.trial, run.surroundings)):
             change = (
-                f"The task was changed after the run in {run.folder} had started: {difference}. "
-                "Restore the values that its functions read, or seed those that are random"
+                f"The task was changed after the run in {run.folder} had started: "
+                f"{printable(difference, 200)}. Restore the values that its code reads, or "
+                "seed those that are random"
             )
     return change
 
@@ -173,25 +171,7 @@ def check_unchanged(run: RunContext, meta: dict[str, str], version: int) -> bool
         raise UserError(
             f"{change}, or choose {another_folder()}. To continue with the change, add {ACCEPT}."
         )
-    if change is None and version > 0:
-        warn_if_globals_differ([run])
     return change is not None
-
-
-def warn_if_globals_differ(runs: Iterable[RunContext]) -> None:
-    """Warn of the first run whose classes now name other constants or functions. It is not refused,
-    because the change may have no effect.
-    """
-    for run in runs:
-        now = hash_used_globals(named_classes(run.experiment))
-        for stage in stages_of(run.folder, {})[-1:] if now else ():
-            if changed := [n for n, old in stage.surroundings.items() if now.get(n, old) != old]:
-                warn(
-                    _log,
-                    f"{changed[0]} was changed after the run in {run.folder} had started, and its "
-                    "versions are not made again. To apply the change, choose another out.",
-                )
-                return
 
 
 def write_provenance(run: RunContext, stages: list[ProvenanceStage], version: int) -> None:
@@ -201,6 +181,7 @@ def write_provenance(run: RunContext, stages: list[ProvenanceStage], version: in
     """
     files = _as_stored(files_of(named_classes(run.experiment), run.code), run.folder)
     description = run.description
+    around = run.surroundings
     if stages and not (description.files or description.parts):
         description = stages[-1].data  # an aggregator alone does not see the data
     stage = ProvenanceStage(
@@ -208,12 +189,13 @@ def write_provenance(run: RunContext, stages: list[ProvenanceStage], version: in
         code_folder=str(run.code.resolve()),
         code=hashes_of(files),
         code_sha256=code_sha256(files),
-        surroundings=hash_used_globals(named_classes(run.experiment)),
+        surroundings=around.stored if around else {},
+        draws=dict(around.draws) if around else {},
         data=description.model_copy(update={"split_rules": description.split_rules or SPLIT_RULES}),
         trial=run.trial,
         onednn=stages[-1].onednn if stages else run.onednn,
     )
-    stages = _append_stage(stages, stage, files, version) if stages else [stage]
+    stages = _append_stage(stages, stage, files, around, version) if stages else [stage]
     durable = run.clock == "real"
     for name, content in files.items():
         _store_copy(run.folder / CODE, name, content, len(stages) - 1, durable)
@@ -226,7 +208,11 @@ def write_provenance(run: RunContext, stages: list[ProvenanceStage], version: in
 
 
 def _append_stage(
-    stages: list[ProvenanceStage], stage: ProvenanceStage, files: CodeFiles, version: int
+    stages: list[ProvenanceStage],
+    stage: ProvenanceStage,
+    files: CodeFiles,
+    around: Surroundings | None,
+    version: int,
 ) -> list[ProvenanceStage]:
     """Returns the stages of a run that continues with this stage. If nothing has changed, the last
     stage continues.
@@ -235,7 +221,7 @@ def _append_stage(
     if (
         changed_file(last, files)
         or last.data.change_to(stage.data)
-        or last.other_trial(stage.trial)
+        or last.other_task(stage.trial, around)
     ):
         if version <= 0:
             return [stage]
@@ -247,7 +233,8 @@ def _append_stage(
         return [*stages, stage]
     kept: dict[str, Any] = {"since_version": last.since_version, "trial": stage.trial or last.trial}
     if version > 0:
-        kept["surroundings"] = last.surroundings
+        kept["surroundings"] = stage.surroundings | last.surroundings
+        kept["draws"] = stage.draws | last.draws
     if stage.code.keys() < last.code.keys():  # this machine does not have all files
         kept |= last.model_dump(include={"code_folder", "code", "code_sha256"})
     return [*stages[:-1], stage.model_copy(update=kept)]

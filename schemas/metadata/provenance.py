@@ -11,6 +11,7 @@ from typing import Any
 
 from pydantic import BaseModel
 
+from fluffle.schemas.metadata.surroundings import Draw, Surroundings
 from fluffle.schemas.metadata.table_encoding import ColumnSummary, Encoding, TableFormat
 
 #: The releases that stored no description of the data, and whose readers had other defaults.
@@ -123,15 +124,22 @@ class TaskFingerprint(BaseModel, frozen=True):
     loss: float
     #: By which share the loss may differ on another processor.
     tolerance: float
+    #: A checksum of the first weights. None if they may be random.
+    first_weights: float | None = None
 
     def change_to(self, now: TaskFingerprint) -> str | None:
         """Returns the difference as a part of a sentence; None if none is known."""
         if self.weights != now.weights:
             return f"its model has {now.weights:,} values instead of {self.weights:,}"
         is_close = math.isclose(self.loss, now.loss, rel_tol=self.tolerance, abs_tol=1e-6)
-        if is_close or self.made_with != now.made_with:
+        if self.made_with != now.made_with:
             return None
-        return f"its loss on a trial batch is {now.loss:.6g} instead of {self.loss:.6g}"
+        if not is_close:
+            return f"its loss on a trial batch is {now.loss:.6g} instead of {self.loss:.6g}"
+        if self.first_weights is None or now.first_weights is None:
+            return None
+        are_same = math.isclose(self.first_weights, now.first_weights, rel_tol=1e-5, abs_tol=1e-6)
+        return None if are_same else "its model has other first weights"
 
 
 class ProvenanceStage(BaseModel, frozen=True):
@@ -147,8 +155,9 @@ class ProvenanceStage(BaseModel, frozen=True):
     #: earlier release, which did not store all files.
     code: dict[str, str] = {}
     code_sha256: str | None = None
-    #: For classes from a notebook or a script: a hash of each constant and function that they name.
+    #: As ``Surroundings.stored``. Up to 0.9.0, it has only the constants and functions of a script.
     surroundings: dict[str, str] = {}
+    draws: dict[str, Draw] = {}
     data: DataDescription = DataDescription()
     #: None if the release or the engine has made no trial.
     trial: TaskFingerprint | None = None
@@ -156,9 +165,11 @@ class ProvenanceStage(BaseModel, frozen=True):
     #: in releases up to 0.3.0.
     onednn: bool | None = None
 
-    def other_trial(self, now: TaskFingerprint | None) -> str | None:
-        """As ``TaskFingerprint.change_to``."""
-        return self.trial.change_to(now) if self.trial and now else None
+    def other_task(self, trial: TaskFingerprint | None, now: Surroundings | None) -> str | None:
+        """Returns a difference that the text of the code does not show, as a part of a sentence."""
+        if name := now and now.change_from(self.surroundings, self.draws):
+            return f"{name} differs"
+        return self.trial.change_to(trial) if self.trial and trial else None
 
 
 def _change_of_names(what: str, before: Sequence[str], after: Sequence[str]) -> str:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import warnings
 from pathlib import Path
 
 import numpy as np
@@ -33,7 +32,7 @@ def task_with(dropout: float, base=None):
 def test_a_run_notices_a_changed_closure(tmp_path: Path) -> None:
     first = fl.run(task=task_with(0.1), out=tmp_path, **KEYS).loss
     assert fl.run(task=task_with(0.1), out=tmp_path, **KEYS).loss == first
-    with pytest.raises(fl.UserError, match="its loss on a trial batch is"):
+    with pytest.raises(fl.UserError, match="dropout differs"):
         fl.run(task=task_with(0.8), out=tmp_path, **KEYS)
 
 
@@ -43,7 +42,7 @@ def test_a_finished_sweep_notices_a_changed_closure(tmp_path: Path) -> None:
 
     script(0.1)
     assert len(script(0.1)) == 1
-    with pytest.raises(fl.UserError, match="its loss on a trial batch is"):
+    with pytest.raises(fl.UserError, match="dropout differs"):
         script(0.8)
     assert len(script(0.8, accept_changes=True)) == 1
 
@@ -56,24 +55,3 @@ def test_the_trial_leaves_a_shared_layer_as_it_is(tmp_path: Path) -> None:
     pretrained = base.get_weights()[0]
     run = fl.run(task=task_with(0.1, base), out=tmp_path, **KEYS)
     assert np.array_equal(run.model.get_weights()[0], pretrained)
-
-
-def test_a_task_without_a_trial_gets_a_warning_when_its_run_is_used_again(tmp_path: Path) -> None:
-    class Counts(fl.ArrayTask):
-        def weights(self):
-            return {"count": np.zeros(1)}
-
-        def client_indices(self, client):
-            return range(10)
-
-        def train(self, weights, client, rng, state):
-            return {"count": weights["count"] + 1}, 10, {}, {}
-
-        def evaluate(self, weights):
-            return {"loss": 1.0}
-
-    with warnings.catch_warnings():
-        warnings.filterwarnings("error", ".*cannot see whether")
-        fl.run(task=Counts, out=tmp_path, **KEYS)
-    with pytest.warns(UserWarning, match="cannot see whether a variable of your script"):
-        fl.run(task=Counts, out=tmp_path, **KEYS)

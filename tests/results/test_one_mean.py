@@ -72,12 +72,12 @@ def test_runs_of_a_changed_notebook_are_kept_apart(old, new, means, tmp_path, mo
     assert len(over_seeds(rows, settings_in(rows))) == means
 
 
-def test_a_finished_run_says_that_it_had_another_constant(tmp_path, monkeypatch):
+def test_a_finished_run_is_refused_for_a_strategy_with_another_constant(tmp_path, monkeypatch):
     toy = write_toy(tmp_path / "mine")
     how = {"out": tmp_path / "run", "clock": "virtual", "progress": False, "versions": 1}
     fl.run(toy, strategy=defined(CELL, 0, monkeypatch), **how)
     changed = defined(CELL.replace("RATE = 1.0", "RATE = 0.5"), 0, monkeypatch)
-    with pytest.warns(UserWarning, match="RATE was changed"):
+    with pytest.raises(fl.UserError, match="RATE differs"):
         fl.run(toy, strategy=changed, **how)
 
 

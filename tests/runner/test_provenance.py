@@ -221,7 +221,9 @@ def test_a_sweep_keeps_runs_of_different_code_apart(caplog: pytest.LogCaptureFix
 def test_a_sweep_keeps_runs_on_different_data_apart() -> None:
     sweep(2)
     write_table(ROWS[:-1])
-    first, second = sweep(3).table_rows()
+    with pytest.raises(fl.UserError, match="The data were changed"):
+        sweep(3)
+    first, second = sweep(3, accept_changes=True).table_rows()
     assert (first["seeds"], second["seeds"]) == (2, 1)
     assert first["data_hash"] != second["data_hash"]
 

@@ -49,7 +49,9 @@ def test_scaffold_continues(tmp_path: Path) -> None:
     assert record(tmp_path / "parts") == whole
 
 
-def test_a_changed_closure_is_noticed_but_other_first_weights_are_not(tmp_path: Path) -> None:
+def test_a_changed_closure_is_noticed_but_another_draw_of_the_weights_is_not(
+    tmp_path: Path,
+) -> None:
     import torch
 
     x = torch.randn(64, 4, generator=torch.Generator().manual_seed(0))
@@ -61,7 +63,7 @@ def test_a_changed_closure_is_noticed_but_other_first_weights_are_not(tmp_path: 
 
     script(1.0, versions=2)
     script(1.0, versions=3)
-    with pytest.raises(fl.UserError, match="its loss on a trial batch is"):
+    with pytest.raises(fl.UserError, match="factor differs"):
         script(2.0, versions=3)
 
 

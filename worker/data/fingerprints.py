@@ -20,11 +20,11 @@ MAX_BYTES = 256 * 2**20
 def facts_of(x: Nested, y: Nested, owners: NDArray[Any] | None = None) -> ExampleFacts:
     """Returns the facts that follow from the arrays alone."""
     count = count_examples(x)
-    inputs = [_sample(array) for array in leaves(x)]
-    others = [_sample(array) for array in (*leaves(y), *([] if owners is None else [owners]))]
+    inputs = [sample_of(array) for array in leaves(x)]
+    others = [sample_of(array) for array in (*leaves(y), *([] if owners is None else [owners]))]
     digest = hashlib.sha256(str(count).encode())
     for array in (*inputs, *others):
-        digest.update(_bytes_of(array))
+        digest.update(bytes_of(array))
     return ExampleFacts(
         count=count,
         inputs=map_structure(_type_of, x),
@@ -34,13 +34,15 @@ def facts_of(x: Nested, y: Nested, owners: NDArray[Any] | None = None) -> Exampl
     )
 
 
-def _sample(array: Leaf) -> NDArray[Any]:
+def sample_of(array: Leaf) -> NDArray[Any]:
+    """Returns the array, or evenly spaced rows of a large one."""
     size = np.asarray(array[:1]).nbytes * len(array)
     step = math.ceil(size / MAX_BYTES)
     return np.asarray(array[::step] if step > 1 else array)
 
 
-def _bytes_of(array: NDArray[Any]) -> bytes | memoryview:
+def bytes_of(array: NDArray[Any]) -> bytes | memoryview:
+    """Returns the values for a hash."""
     if array.dtype.kind in "OT":  # the array's own bytes are addresses
         return "\0".join(map(str, array.flat)).encode("utf-8", "surrogatepass")
     return np.ascontiguousarray(array).reshape(-1).view(np.uint8).data

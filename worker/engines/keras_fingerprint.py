@@ -10,7 +10,7 @@ import numpy as np
 
 from fluffle.schemas.metadata.provenance import TaskFingerprint
 from fluffle.worker.data.nested_arrays import count_examples, map_structure, targets_or_none
-from fluffle.worker.engines.task_fingerprint import BATCH, measure_trial, trial_values
+from fluffle.worker.engines.task_fingerprint import BATCH, checksum_of, measure_trial, trial_values
 from fluffle.worker.keras_internals import layers_of
 from fluffle.worker.tasks.keras.clone import fixed_batch_size
 from fluffle.worker.tasks.keras.losses import compile_model
@@ -33,6 +33,7 @@ def trial_of(task: Task, device: str) -> TaskFingerprint | None:
         made_with=f"keras {keras.__version__} with {keras.backend.backend()} on {device}",
         weights=sum(math.prod(one.shape) for one in floats),
         is_coarse=device != "cpu" or any("16" in one.compute_dtype for one in layers_of(model)),
+        first=checksum_of(one.numpy() for one in floats),
     )
 
 

@@ -1,7 +1,8 @@
-"""What a class from a notebook or a script takes from its surroundings.
+"""Finds what a user's class takes from its surroundings.
 
-A run stores the text of such a class, but not the cells around it. So the constants and functions
-that the class names get a hash each, by which a table notices that they have changed.
+The text of a class does not show the values that it reads: global variables, closures, default
+arguments, and the functions that it calls, with their own values. This module follows the names in
+the bytecode to all of them. It executes none of the user's functions.
 """
 
 from __future__ import annotations
@@ -9,40 +10,48 @@ from __future__ import annotations
 import dis
 import hashlib
 import inspect
+import sys
 from argparse import Namespace
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import is_dataclass
-from functools import cached_property, partial
-from types import CodeType, FunctionType, SimpleNamespace
+from functools import cache, cached_property, lru_cache, partial
+from itertools import pairwise
+from types import CodeType, FunctionType, MethodType, ModuleType, SimpleNamespace
+from typing import NamedTuple
 
-from fluffle.base.errors import UserError
-from fluffle.plugins import user_code
+from fluffle.base.user_frames import OWN_MODULE
 from fluffle.plugins.code_files import is_installed
 from fluffle.plugins.normalised_code import normalise_code
 
 #: A longer tuple holds data, not settings.
 _LONGEST = 100
-_STORES = ("STORE_GLOBAL", "STORE_DEREF", "STORE_ATTR")
+#: The entries of a larger container share its name. Of a huge one, only a sample counts.
+_NAMED_ENTRIES = 16
+_SAMPLE = 2000
+_LOADS = ("LOAD_GLOBAL", "LOAD_DEREF")
+_STORES = ("STORE_GLOBAL", "STORE_DEREF")
 
 
-def hash_used_globals(names: Iterable[str]) -> dict[str, str]:
-    """Returns a hash for each name that these classes use, if this process has defined them."""
-    waiting: list[tuple[str, object]] = []
-    for name in names:
-        with suppress(UserError):  # another process has defined the class
-            if kind := user_code.find_local_class(name, "class"):
-                waiting += _members(kind)
-    hashes = {}
-    visited = set()
-    while waiting:
-        name, value = waiting.pop()
-        if _is_constant(value):
-            hashes[name] = hash_of(value)
-        elif id(value) not in visited:
-            visited.add(id(value))
-            waiting += _used_by(name, value)
-    return dict(sorted(hashes.items()))
+class Captured(NamedTuple):
+    """A value that a class reads."""
+
+    #: As the user's code names it, such as ``args.rate``.
+    name: str
+    value: object
+    #: The id of the object that the variable at the beginning of the name has.
+    root: int
+    #: Whether the code names this very value, and not only something that contains it.
+    is_named: bool = True
+
+    def part(self, suffix: str, value: object, is_named: bool = False) -> Captured:
+        """Returns a value that this one contains."""
+        return Captured(self.name + suffix, value, self.root, is_named and self.is_named)
+
+
+def variable(name: str, value: object, is_named: bool = True) -> Captured:
+    """Returns a value that is no part of another."""
+    return Captured(name, value, id(value), is_named)
 
 
 def hash_of(constant: object) -> str:
@@ -50,67 +59,189 @@ def hash_of(constant: object) -> str:
     return hashlib.sha256(ascii(constant).encode()).hexdigest()[:16]
 
 
-def _is_constant(value: object) -> bool:
-    """A list is left out, because a class may collect its observations in one."""
+def is_constant(value: object) -> bool:
+    """Returns whether this is a number, a text, or a short tuple of them."""
     if type(value) is tuple:
-        return len(value) <= _LONGEST and all(map(_is_constant, value))
+        return len(value) <= _LONGEST and all(map(is_constant, value))
     return value is None or isinstance(value, bool | int | float | str | bytes)
 
 
-def _is_users(value: type | FunctionType) -> bool:
-    return not is_installed(value.__module__ or "builtins")
+@cache
+def is_users(module: str | None) -> bool:
+    """Returns whether the module of this name has the user's own code."""
+    return (module or "").startswith(OWN_MODULE) or not is_installed(module or "builtins")
 
 
-def _used_by(name: str, value: object) -> Iterator[tuple[str, object]]:
-    if isinstance(value, staticmethod | classmethod):
-        yield name, value.__func__
-    elif isinstance(value, cached_property):
-        yield name, value.func
-    elif isinstance(value, partial):
-        yield from [(name, value.func), (f"{name}.args", value.args)]
-        yield from ((f"{name}.{key}", one) for key, one in value.keywords.items())
-    elif isinstance(value, type) and _is_users(value):
-        yield from _members(value)
-    elif isinstance(value, FunctionType) and _is_users(value):
-        yield from _named_in(name, value)
+class Walk:
+    """Goes from some values to all that they read."""
+
+    def __init__(self, parts_of: Callable[[Captured], Iterable[Captured] | None]) -> None:
+        """parts_of: returns the parts of a library's object; None for all other values."""
+        self._parts_of = parts_of
+        #: All names and texts in the functions so far.
+        self.words: set[str] = set()
+        #: The attributes that these functions assign.
+        self.assigned: set[str] = set()
+        #: It keeps the objects, so that no id is used twice.
+        self._visited: dict[int, object] = {}
+        #: The attributes that no function has named so far.
+        self._unnamed: list[tuple[str, Captured]] = []
+
+    def leaves(self, roots: Iterable[Captured]) -> Iterator[Captured]:
+        """Yields the constants, the code of functions, and the objects without known parts."""
+        waiting = [*roots]
+        while waiting:
+            for one in waiting:  # it grows
+                if is_constant(one.value) or (parts := self._parts(one)) is None:
+                    yield one
+                elif id(one.value) not in self._visited:
+                    self._visited[id(one.value)] = one.value
+                    with suppress(Exception):  # any object may fail to show its parts
+                        waiting += parts
+            waiting = [one for word, one in self._unnamed if word in self.words]
+            self._unnamed = [pair for pair in self._unnamed if pair[0] not in self.words]
+
+    def _parts(self, one: Captured) -> Iterable[Captured] | None:
+        value = one.value
+        kind = type(value)
+        if isinstance(value, FunctionType):
+            return self._of_function(one, value)
+        if isinstance(value, type):
+            return _members(value) if is_users(value.__module__) else ()
+        if isinstance(value, ModuleType):
+            return self._attributes(one) if is_users(value.__name__) else ()
+        if isinstance(value, partial):
+            given = {"args": value.args, **value.keywords}
+            named = [one.part(f".{key}", part, True) for key, part in given.items()]
+            return [one.part("", value.func, True), *named]
+        if isinstance(value, MethodType):
+            return [one.part("", value.__func__, True), one.part(".self", value.__self__)]
+        if isinstance(value, cached_property | property):
+            return [one.part("", getattr(value, "func", None) or value.fget, True)]  # type: ignore[union-attr]
+        if (wrapped := inspect.getattr_static(value, "__wrapped__", None)) is not None:
+            is_method = isinstance(value, staticmethod | classmethod)
+            return [one.part("", value.__func__ if is_method else wrapped, True)]  # type: ignore[attr-defined]
+        if (parts := self._parts_of(one)) is not None:
+            return parts
+        if isinstance(value, dict | list | tuple | set | frozenset):
+            return _entries(one)
+        is_plain = isinstance(value, Namespace | SimpleNamespace)
+        if is_plain or is_users(kind.__module__):
+            return self._attributes(one, is_plain or is_dataclass(kind))
+        return None
+
+    def _attributes(self, one: Captured, are_settings: bool = False) -> Iterator[Captured]:
+        """Those that no code names, such as the folder of a run, may differ without an effect."""
+        slots = [name for name in getattr(one.value, "__slots__", ()) if hasattr(one.value, name)]
+        found = {name: getattr(one.value, name) for name in slots}
+        for name, value in (found | getattr(one.value, "__dict__", {})).items():
+            if not name.startswith("__"):
+                self._unnamed.append((name, one.part(f".{name}", value, are_settings)))
+        yield one.part("", type(one.value))
+
+    def _of_function(self, one: Captured, function: FunctionType) -> Iterator[Captured]:
+        named = {}
+        for key, cell in zip(
+            function.__code__.co_freevars, function.__closure__ or (), strict=True
+        ):
+            with suppress(ValueError):  # the variable has no value yet
+                named[key] = cell.cell_contents
+        module = function.__globals__.get("__name__") or "__main__"
+        if not is_users(module):
+            # Such as the arguments of ``torch_task``, or the function inside a decorator.
+            is_own = module.startswith("fluffle.worker.tasks.")
+            yield from (variable(key, value, False) for key, value in named.items() if is_own)
+            yield one.part("", getattr(function, "__wrapped__", function.__qualname__))
+            return
+        yield _code_of(one, function)
+        yield variable(f"the defaults of {one.name}", function.__defaults__)
+        yield variable(f"the keyword defaults of {one.name}", function.__kwdefaults__)
+        uses = _uses_in(function.__code__)
+        self.words |= uses.words
+        self.assigned |= uses.assigned
+        named |= {key: function.__globals__[key] for key in uses.read & function.__globals__.keys()}
+        # What a function changes, such as a counter, is no setting.
+        for key in sorted(named.keys() - uses.changed):
+            found = variable(key, value := named[key])
+            if type(value) is dict and key not in uses.read_whole:
+                entries = sorted(uses.words & value.keys())
+                yield from (found.part(f".{word}", value[word], True) for word in entries)
+            elif not key.startswith("__"):
+                yield found
 
 
-def _members(kind: type) -> Iterator[tuple[str, object]]:
-    yield from ((base.__name__, base) for base in kind.__bases__)
+def _members(kind: type) -> Iterator[Captured]:
+    yield from (variable(base.__name__, base) for base in kind.__bases__)
     for name, member in vars(kind).items():
-        if not name.startswith("_") or isinstance(member, FunctionType):
-            yield f"{kind.__name__}.{name}", member
+        if not name.startswith(("__", "_fluffle", "_given")) or isinstance(member, FunctionType):
+            yield variable(f"{kind.__name__}.{name}", member)
 
 
-def _named_in(name: str, function: FunctionType) -> Iterator[tuple[str, object]]:
-    with suppress(Exception):  # a function may have no text, or its file may have changed
-        yield name, normalise_code(inspect.getsource(function).encode())
-    yield f"the defaults of {name}", function.__defaults__
-    steps = [*_instructions(function.__code__)]
-    read = {step.argval for step in steps if step.opname == "LOAD_GLOBAL"}
-    named = {key: function.__globals__[key] for key in sorted(read & function.__globals__.keys())}
-    for key, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
-        with suppress(ValueError):  # the variable has no value yet
-            named[key] = cell.cell_contents
-    # What a function changes, such as a counter, is no setting.
-    changed = {step.argval for step in steps if step.opname in _STORES}
-    words = {step.argval for step in steps if isinstance(step.argval, str)} - changed
-    for key in sorted(named.keys() - changed):
-        yield key, named[key]
-        # Other entries, such as the folder of a run, may differ without an effect.
-        entries = _entries_of(named[key])
-        yield from ((f"{key}.{word}", entries[word]) for word in sorted(words) if word in entries)
+def _entries(one: Captured) -> Iterator[Captured]:
+    value = one.value
+    if isinstance(value, Mapping):
+        yield one.part("", hash_of([key for key in value if is_constant(key)]))
+        keys, parts = [*value], [*value.values()]
+    elif isinstance(value, set | frozenset):
+        yield one.part("", hash_of(sorted(map(ascii, filter(is_constant, value)))))
+        return
+    else:
+        assert isinstance(value, list | tuple)
+        yield one.part("", len(value))
+        keys, parts = [*range(len(value))], [*value]
+    if len(parts) <= _NAMED_ENTRIES and all(isinstance(key, int | str) for key in keys):
+        yield from (one.part(f"[{key!r}]", part) for key, part in zip(keys, parts, strict=True))
+        return
+    yield one.part("", hash_of([part for part in parts if isinstance(part, int | float)]))
+    yield from (one.part("", part) for part in parts[:: len(parts) // _SAMPLE + 1])
 
 
-def _entries_of(value: object) -> dict[str, object]:
-    """Returns the entries of an object in which scripts keep their settings."""
-    if isinstance(value, Namespace | SimpleNamespace) or is_dataclass(type(value)):
-        return getattr(value, "__dict__", {})
-    return value if type(value) is dict else {}
+def _code_of(one: Captured, function: FunctionType) -> Captured:
+    """The text of a lambda would be its whole line, and a console has no text at all."""
+    if function.__name__ != "<lambda>":
+        with suppress(Exception):
+            return one.part("", normalise_code(inspect.getsource(function).encode()), True)
+    steps = [
+        (step.opname, sorted(map(ascii, value)) if isinstance(value, frozenset) else value)
+        for step in _instructions(function.__code__)
+        if not isinstance(value := step.argval, CodeType)
+    ]
+    return one.part(" (Python {}.{})".format(*sys.version_info), hash_of(steps), True)
+
+
+class _Uses(NamedTuple):
+    """The names in a function."""
+
+    words: frozenset[str]
+    #: Its global variables, and the variables that it reads otherwise than by ``name["key"]``.
+    read: frozenset[str]
+    read_whole: frozenset[str]
+    #: The outer variables and the attributes that it assigns.
+    changed: frozenset[str]
+    assigned: frozenset[str]
+
+
+@lru_cache(maxsize=1024)
+def _uses_in(code: CodeType) -> _Uses:
+    steps = [*_instructions(code)]
+
+    def names(*operations: str) -> frozenset[str]:
+        return frozenset(step.argval for step in steps if step.opname in operations)
+
+    whole = [
+        step.argval
+        for step, following in pairwise(steps)
+        if step.opname in _LOADS
+        and not (following.opname == "LOAD_CONST" and isinstance(following.argval, str))
+    ]
+    words = frozenset(step.argval for step in steps if isinstance(step.argval, str))
+    return _Uses(
+        words, names("LOAD_GLOBAL"), frozenset(whole), names(*_STORES), names("STORE_ATTR")
+    )
 
 
 def _instructions(code: CodeType) -> Iterator[dis.Instruction]:
-    yield from dis.get_instructions(code)
+    yield from (step for step in dis.get_instructions(code) if step.opname != "EXTENDED_ARG")
     for constant in code.co_consts:
         if isinstance(constant, CodeType):
             yield from _instructions(constant)

@@ -5,8 +5,8 @@ figures keep such runs apart, as if the hash of the code or the data were a sett
 reads may depend on the seed, so Fluffle only warns if the seeds do not explain a difference.
 
 For a class in a notebook, ``code_hash`` also covers the functions, numbers, strings and tuples that
-the class refers to, even through ``args.rate`` or ``config["rate"]``. It does not notice a change
-in a list or an array.
+the class refers to, even through ``args.rate`` or ``config["rate"]``. Lists and arrays are left
+out, because they may follow from the seed.
 """
 
 from __future__ import annotations
@@ -26,6 +26,7 @@ from fluffle.plugins.code_files import code_sha256
 from fluffle.plugins.normalised_code import normalise_files
 from fluffle.schemas import Experiment
 from fluffle.schemas.metadata.provenance import ProvenanceStage
+from fluffle.schemas.metadata.surroundings import DATA_MARK
 
 _log = logging.getLogger(__name__)
 
@@ -52,7 +53,7 @@ def variants_of(runs: Mapping[Path, Experiment], warn: bool = True) -> dict[Path
     changed: set[str] = set()
     for group in groups.values():
         data |= _data_hashes({folder: stages[folder] for folder in group})
-        around = {folder: one.surroundings for folder in group for one in stages[folder][-1:]}
+        around = {folder: _settings_in(one) for folder in group for one in stages[folder][-1:]}
         for folder, values in _other_surroundings(around, code, runs).items():
             code[folder] = hash_of((code[folder], values))[:_DIGITS]
             changed |= values.keys()
@@ -155,6 +156,10 @@ def _code_hashes(runs: Mapping[Path, Sequence[ProvenanceStage]]) -> dict[Path, s
                     code_sha256(normalise_files(files)), hashes[folder]
                 )
     return hashes
+
+
+def _settings_in(stage: ProvenanceStage) -> dict[str, str]:
+    return {name: one for name, one in stage.surroundings.items() if DATA_MARK not in one}
 
 
 def _other_surroundings(

@@ -148,7 +148,9 @@ def _check_new_definition(
     from fluffle.worker.engines.registry import engine_for
 
     can_try = stage.trial is not None and places.model is None and task_of(plan) is not None
-    if can_try and (difference := stage.other_trial(engine_for(plan).trial(plan))):
+    trial = engine_for(plan).trial(plan) if can_try else None
+    trial = trial and trial.model_copy(update={"first_weights": None})  # the run's replace them
+    if difference := stage.other_task(trial, None):
         raise UserError(
             f"The task was defined again after the run in {folder}, and {difference}. "
             f"{_PASS_MODEL} To use the new definition, pass accept_changes=True."

@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 import os
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -18,6 +18,7 @@ from fluffle.base.logs import as_python_warnings
 from fluffle.base.memory import release_memory
 from fluffle.results.label_heatmap import describe
 from fluffle.runner.placement import Placement
+from fluffle.runner.surroundings import SurroundingsWatch
 from fluffle.schemas import Experiment, Plan, Tensors, UserError, transforms
 from fluffle.schemas.tensors import FROZEN
 
@@ -48,10 +49,9 @@ def launch(
     """
     from fluffle.runner.services import run_here
 
-    with _as_before(run) as run:
-        run, placement = prepare_run(run, placement, display.fetching, initial, shared is not None)
-        if shared is None:
-            _warn_if_not_compared(run)
+    with _as_before(run) as run, _watching() as watch:
+        in_sweep = shared is not None
+        run, placement = prepare_run(run, placement, display.fetching, initial, in_sweep, watch)
         return run_here(run, display, placement, trackers, shared)
 
 
@@ -63,25 +63,18 @@ def reuse_task(run: RunContext, placement: Placement) -> Iterator[None]:
     from fluffle.aggregator.ledger.provenance import check_unchanged
     from fluffle.aggregator.ledger.view import read_run_meta
 
-    with _as_before(run) as run:
-        run, _ = prepare_run(run, placement, lambda *_: None, None, in_sweep=True)
+    with _as_before(run) as run, _watching() as watch:
+        run, _ = prepare_run(run, placement, lambda *_: None, None, in_sweep=True, watch=watch)
         check_unchanged(run, read_run_meta(run.folder), version=1)
         yield
 
 
-def _warn_if_not_compared(run: RunContext) -> None:
-    """Without a trial, only the text of a script's class is compared, and not what it reads."""
-    from fluffle.plugins.user_code import HERE
-    from fluffle.results.model_loading import last_stage
+@contextmanager
+def _watching() -> Iterator[SurroundingsWatch]:
+    from fluffle.worker.keras_internals import keeping_keras_seed
 
-    place, _, task = run.experiment.task.name.partition(":")
-    if place != HERE or run.trial or run.accept_changes or not last_stage(run.folder).code:
-        return
-    with as_python_warnings():
-        _log.warning(
-            f"{run.folder} already has a run of {task}, and its results are kept. Fluffle cannot "
-            "see whether a variable of your script has changed since. If so, choose another out."
-        )
+    with keeping_keras_seed(), closing(SurroundingsWatch()) as watch:
+        yield watch
 
 
 @contextmanager
@@ -105,11 +98,12 @@ def prepare_run(
     fetching: Progress,
     initial: Path | Tensors | None,
     in_sweep: bool = False,
+    watch: SurroundingsWatch | None = None,
 ) -> tuple[RunContext, Placement]:
     """Check that the run can start, and prepare this process for it. Returns the run and its
     placement with all that was left open.
 
-    fetching: shows the download of a data set.
+    fetching: shows the download of a data set. watch: for a run that has a folder.
     """
     from fluffle.aggregator.ledger.provenance import named_classes
     from fluffle.aggregator.strategies.divergence_warnings import warn_if_unstable
@@ -161,13 +155,15 @@ def prepare_run(
     if check_algorithm(experiment.training, code):
         experiment = resolve_keep_state(experiment, folder)
     with as_python_warnings():
+        if watch is not None:
+            watch.begin(replace(run, experiment=experiment, code=code))
         check(experiment, code)
     if not is_chosen:
         placement = limit_processes(placement, experiment, code, run.clock)
     os.environ[SLOTS] = str(placement.slots)
     warn_if_unstable(experiment, placement.at_once(experiment, run.clock))
     run = with_descriptions(replace(run, experiment=experiment, code=code, data=given_data()))
-    run = _with_client_names(run)
+    run = _with_client_names(watch.added_to(run) if watch else run)
     check_measuring(run)
     engine = engine_for(Plan.of(experiment, "delta", code=code))
     if engine.may_use_tensorflow:

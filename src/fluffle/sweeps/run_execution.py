@@ -107,14 +107,21 @@ def sites_of(plan: SweepPlan, broker: str | None, federation: str) -> RunsAtSite
 
 
 def check_ended(runs: Iterable[RunContext], slots: int) -> None:
-    """Check that the task still does what it did in the first of these runs that has a trial."""
+    """Check that the user's classes still read and do what they did in these runs. One run
+    stands for all that have the same classes.
+    """
+    from fluffle.aggregator.ledger.provenance import named_classes
     from fluffle.results.model_loading import last_stage
     from fluffle.runner.launch import reuse_task
     from fluffle.runner.placement import Placement
 
-    if run := next((one for one in runs if last_stage(one.folder).trial), None):
-        with only_warnings(), reuse_task(run, Placement(slots=slots)):
-            pass
+    checked = set()
+    for run in runs:
+        classes, stage = tuple(named_classes(run.experiment)), last_stage(run.folder)
+        if classes not in checked and (stage.trial or stage.surroundings):
+            checked.add(classes)
+            with only_warnings(), reuse_task(run, Placement(slots=slots)):
+                pass
 
 
 def measure_by_client(runs: Sequence[RunContext], slots: int) -> None:

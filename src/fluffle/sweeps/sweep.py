@@ -11,7 +11,6 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from fluffle.aggregator.ledger.provenance import warn_if_globals_differ
 from fluffle.aggregator.run_context import RunContext
 from fluffle.base import logs
 from fluffle.base.durations import seconds_of
@@ -520,9 +519,9 @@ def sweep(
     def begin(runs: SweepPlan, place: Path) -> SweepPlan:
         runs = save_plan(runs, place, accept_changes)
         reset_failed_runs(place, runs)
-        if runs.is_here and not accept_changes:  # the text of a class lacks the script's constants
+        has_data = runs.is_here or (cluster is None and at_sites is None)
+        if has_data and not accept_changes:
             check_ended(_finished(place, runs), slots)
-            warn_if_globals_differ(_finished(place, runs))
         return runs
 
     at_end = ExitStack()

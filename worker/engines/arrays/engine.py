@@ -13,12 +13,15 @@ from numpy.typing import NDArray
 
 from fluffle.plugins.keras_2 import KERAS_FILES
 from fluffle.schemas import Experiment, Plan, Tensors, UserError
+from fluffle.schemas.metadata.provenance import TaskFingerprint
 from fluffle.schemas.tables.training import DEFAULT_ENGINE
 from fluffle.worker.engines.arrays import dry_run
-from fluffle.worker.engines.arrays.trainer import ArrayTrainer, begin_run
+from fluffle.worker.engines.arrays.trainer import ArrayTrainer, begin_run, first_weights
 from fluffle.worker.engines.interface import STEPS_NEED_EXAMPLES, Engine, wrong_framework_error
+from fluffle.worker.engines.task_fingerprint import checksum_of
 from fluffle.worker.tasks.array_task import ArrayTask
 from fluffle.worker.tasks.named_arrays import own_arrays, to_user_arrays, write_npz
+from fluffle.worker.tasks.registry import load_task
 from fluffle.worker.tasks.task import Task
 from fluffle.worker.training.interface import InitialWeights
 
@@ -44,6 +47,15 @@ class ArrayEngine(Engine):
     def check(self, task: Task, experiment: Experiment) -> None:
         assert isinstance(task, ArrayTask)
         dry_run.check(task, experiment)
+
+    def trial(self, plan: Plan) -> TaskFingerprint | None:
+        """Only the first weights are tried, because the task's training may have side effects."""
+        task = load_task(plan)
+        assert isinstance(task, ArrayTask)
+        first, second = (checksum_of(first_weights(task, plan.seed).values()) for _ in range(2))
+        made_with = f"numpy {np.__version__}"
+        found = TaskFingerprint(made_with=made_with, weights=0, loss=0, tolerance=0)
+        return found.model_copy(update={"first_weights": first if first == second else None})
 
     def begin_run(self, task: Task, plan: Plan) -> None:
         assert isinstance(task, ArrayTask)

@@ -52,12 +52,12 @@ def _settings_of(layer: Any, kinds: tuple[type, ...]) -> list[tuple[str, object]
     return sorted(
         (name, value)
         for name, value in vars(layer).items()
-        if name[0] != "_" and is_setting(value) and name not in _set_later(kind)
+        if name[0] != "_" and is_setting(value) and name not in set_later(kind)
     )
 
 
 @lru_cache(maxsize=256)
-def _set_later(kind: type) -> set[str]:
+def set_later(kind: type) -> set[str]:
     """Returns the attributes that methods assign after the object was made."""
     return {
         instruction.argval

@@ -14,6 +14,7 @@ import numpy as np
 from fluffle.plugins.keras_2 import refuse_keras_2
 from fluffle.schemas import UserError
 from fluffle.worker.data.nested_arrays import map_structure
+from fluffle.worker.keras_internals import keeping_keras_seed
 from fluffle.worker.tasks.error_text import quoted
 from fluffle.worker.tasks.keras.losses import named_accuracy
 from fluffle.worker.tasks.task import Task, examples_of, model_function
@@ -30,7 +31,7 @@ def seeded(seed: int) -> Iterator[None]:
     After the context, the random generators of Python and NumPy continue as if nothing had
     happened.
     """
-    with BUILDING:
+    with BUILDING, keeping_keras_seed():
         python = random.getstate()
         numpy = np.random.get_state()
         keras.utils.set_random_seed(seed)

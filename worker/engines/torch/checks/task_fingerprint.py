@@ -9,7 +9,7 @@ from torch.nn import Parameter
 
 from fluffle.base.global_random import temporary_seed
 from fluffle.schemas.metadata.provenance import TaskFingerprint
-from fluffle.worker.engines.task_fingerprint import measure_trial, trial_values
+from fluffle.worker.engines.task_fingerprint import checksum_of, measure_trial, trial_values
 from fluffle.worker.engines.torch.contract.probe import TaskProbe
 from fluffle.worker.engines.torch.device.selection import on_one_core
 from fluffle.worker.engines.torch.trainer import TorchTrainer
@@ -34,6 +34,7 @@ def trial_of(trainer: TorchTrainer) -> TaskFingerprint | None:
             made_with=f"{framework}, {len(probe.indices)} examples",
             weights=sum(one.numel() for one in floats),
             is_coarse=is_coarse,
+            first=checksum_of(trainer.weights.first.values()),
         )
     finally:
         # All models of a task may share memory, such as a pretrained part, which must not change.

@@ -1,0 +1,1 @@
+"""Measures what the user's classes read besides their own text, so that a run notices a change."""

@@ -1,0 +1,153 @@
+"""Finds the arrays and settings in the objects of other libraries. Imports none of them.
+
+An object of an unknown kind, such as a logger or an open file, has no parts.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass
+from enum import Enum
+from functools import partial
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from fluffle.plugins.captured_globals import Captured, is_constant, is_users
+from fluffle.worker.data.fingerprints import sample_of
+from fluffle.worker.keras_internals import direct_layers_of, keras_seed
+from fluffle.worker.tasks.torch.description import set_later
+from fluffle.worker.torch_internals import writes_to
+
+#: Packages whose objects have their settings and their data in public attributes.
+_OPEN = ("sklearn.", "scipy.sparse.", "torch.utils.data.dataset", "torchvision.")
+#: Of a model's larger weight, only evenly spaced values are measured.
+_WEIGHT_VALUES = 2**18
+
+
+@dataclass(frozen=True)
+class Weight:
+    """A weight of a model that the user's code has built before the run."""
+
+    values: NDArray[Any]
+    #: The seed of the framework's generator; None if it has none.
+    seed: int | None
+    #: Returns whether the weight still has the values that its layer has given it.
+    is_untouched: Callable[[], bool]
+
+
+def parts_of(one: Captured) -> Iterable[Captured] | None:
+    """Returns None if this is no object of a known library."""
+    value: Any = one.value
+    if _is(value, "torch", "Tensor"):
+        return _of_tensor(one, _is(value, "torch.nn", "Parameter"))
+    if _is(value, "torch.nn", "Module"):
+        return _of_module(one)
+    if _is(value, "keras", "Layer"):
+        return _of_layer(one)
+    if _is(value, "pandas", "DataFrame") or _is(value, "pandas", "Series"):
+        return _of_table(one)
+    if isinstance(value, np.generic | Enum | range | slice):
+        return [one.part("", str(value))]
+    if isinstance(value, np.random.Generator):
+        seed = getattr(value.bit_generator.seed_seq, "entropy", None)
+        return [one.part("", seed if isinstance(seed, int) and seed < 2**64 else None)]
+    module = type(value).__module__
+    if module.startswith("keras.") and hasattr(value, "get_config"):
+        return _of_config(one)
+    if module.startswith("tensorflow.") and hasattr(value, "numpy"):
+        return [one.part("", np.asarray(value))]
+    if module.startswith("fluffle.worker.data.") and hasattr(value, "x"):
+        return [one.part(".x", value.x), one.part(".y", getattr(value, "y", None))]
+    if module.startswith(_OPEN):
+        return [one.part("", type(value).__name__), *_public(one)]
+    return None
+
+
+def _is(value: object, module: str, name: str) -> bool:
+    return isinstance(value, getattr(sys.modules.get(module), name, ()))
+
+
+def _public(one: Captured) -> Iterator[Captured]:
+    """Attributes that a method assigns may change whenever the user calls the object."""
+    kind: type = type(one.value)
+    for name, value in getattr(one.value, "__dict__", {}).items():
+        if name[0] != "_" and (name[-1] == "_" or name not in set_later(kind)):
+            yield one.part(f".{name}", value)
+
+
+def _of_table(one: Captured) -> Iterator[Captured]:
+    table: Any = one.value
+    yield one.part("", str([*getattr(table, "columns", ())]))
+    yield one.part("", sys.modules["pandas"].util.hash_pandas_object(table).to_numpy())
+
+
+def _of_tensor(one: Captured, is_weight: bool) -> Iterator[Captured]:
+    tensor: Any = one.value
+    values = _thinned(tensor.detach()) if is_weight else tensor.detach()
+    values = (values.float() if "bfloat" in str(values.dtype) else values).cpu().numpy()
+    seed = sys.modules["torch"].initial_seed()
+    # PyTorch's own seed is a large random number. A new layer writes once to each weight.
+    weight = Weight(values, seed if seed < 2**32 else None, lambda: writes_to(tensor) <= 1)
+    yield one.part(
+        "", weight if is_weight else TorchValues(sample_of(np.atleast_1d(values)), weight)
+    )
+
+
+@dataclass(frozen=True)
+class TorchValues:
+    """A tensor outside a model. It may be data, or first weights."""
+
+    values: NDArray[Any]
+    as_weight: Weight
+
+
+def _of_module(one: Captured) -> Iterator[Captured]:
+    module: Any = one.value
+    yield one.part("", type(module))
+    yield from _public(one)
+    for name, tensor in (*module.named_parameters(recurse=False), *module.named_buffers("", False)):
+        yield from _of_tensor(one.part(f".{name}", tensor), is_weight=True)
+    yield from (one.part(f".{name}", child) for name, child in module.named_children())
+
+
+def _of_layer(one: Captured) -> Iterator[Captured]:
+    """The names of layers are left out, because Keras counts them through a whole process."""
+    layer: Any = one.value
+    inner = direct_layers_of(layer)
+    yield one.part("", type(layer))
+    yield from (one.part(f".layers[{number}]", child) for number, child in enumerate(inner))
+    of_inner = {id(weight) for child in inner for weight in child.weights}
+    for weight in (weight for weight in layer.weights if id(weight) not in of_inner):
+        is_untouched = partial(_is_from_initializer, layer, weight)
+        found = Weight(_thinned(weight.numpy()), keras_seed(), is_untouched)
+        yield one.part(f".{weight.name}", found)
+    yield one.part(".trainable", layer.trainable)
+    for part in _public(one):
+        is_number = is_constant(part.value) and is_users(type(layer).__module__)
+        if (callable(part.value) and not _is(part.value, "keras", "Layer")) or (
+            is_number and not part.name.endswith(".name")
+        ):
+            yield part
+
+
+def _of_config(one: Captured) -> Iterator[Captured]:
+    """Such as an initializer, a loss or a metric. Its name may be counted, too."""
+    value: Any = one.value
+    settings = [pair for pair in value.get_config().items() if is_constant(pair[1])]
+    yield one.part("", f"{type(value).__name__} {[p for p in settings if p[0] != 'name']}")
+
+
+def _is_from_initializer(layer: Any, weight: Any) -> bool:
+    """An initializer of Keras gives the same values at each call."""
+    initializer = getattr(layer, f"{weight.name.removesuffix('_kernel')}_initializer", None)
+    return initializer is None or np.array_equal(
+        initializer(weight.shape, weight.dtype), weight.numpy()
+    )
+
+
+def _thinned(array: Any) -> Any:
+    flat = array.reshape(-1)
+    return flat[:: len(flat) // _WEIGHT_VALUES + 1]
