@@ -35,6 +35,7 @@ from fluffle.schemas.table_base import (
 from fluffle.schemas.tables.aggregation import (
     with_defaults,
 )
+from fluffle.schemas.tables.dp_sgd import with_private_optimizer
 from fluffle.schemas.tables.task_and_partition import VALIDATION
 
 # Pickles of earlier releases name the tables by this module.
@@ -117,7 +118,9 @@ class Experiment(Settings):
     @model_validator(mode="before")
     @classmethod
     def _with_defaults(cls, document: Any) -> Any:
-        return with_defaults(document) if isinstance(document, Mapping) else document
+        if not isinstance(document, Mapping):
+            return document
+        return with_defaults(with_private_optimizer(document))
 
     @model_validator(mode="after")
     def _consistent(self, info: ValidationInfo) -> Self:

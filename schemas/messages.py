@@ -194,6 +194,8 @@ class Assignment(Message):
     tensors: Annotated[Tensors | None, SkipValidation] = None
     #: The only weights that the client receives and sends. Default: the whole model.
     packed_submodel: PackedSubmodel | None = None
+    #: DP-SGD: the noisy number of patients that this client has already sent in the run.
+    noisy_count: Count | None = None
 
     @classmethod
     def to_initialise(cls, run: RunStamp, plan: Plan) -> Self:

@@ -22,7 +22,7 @@ from fluffle.schemas.wire.task_headers import RunTask
 class Plan(PlanTable):
     """How clients train a model: the part of an experiment that is sent with the model."""
 
-    newer = ("dp_sgd", "scheduled_rate")
+    newer = ("averaged_updates", "dp_sgd", "scheduled_rate")
 
     seed: int = Field(ge=0, lt=2**32)
     sends: Literal["delta", "weights"]
@@ -50,6 +50,8 @@ class Plan(PlanTable):
     stops_beyond: int | None = Field(None, ge=0, le=2**53)
     #: DP-SGD, always with the number of trainings.
     dp_sgd: DpSgdTable | None = None
+    #: For DP-SGD's automatic rate: how many clients' updates are averaged in a step of the model.
+    averaged_updates: int | None = Field(None, ge=1, le=2**53)
     #: How updates are masked.
     secure: SecurePlan | None = None
     #: Whether the strategy sends extras, or gives turns their own weights or work.
@@ -82,7 +84,9 @@ class Plan(PlanTable):
 
     def without_dp_sgd(self) -> Plan:
         """Returns this plan without DP-SGD, but with the same examples for each client."""
-        plan = self.model_copy(update={"dp_sgd": None})
+        plan = self.model_copy(
+            update={"dp_sgd": None, "training": self.training.without_auto_rate()}
+        )
         if self.deals_patients:
             plan._deals_patients = True
         return plan
@@ -187,6 +191,7 @@ class Plan(PlanTable):
             weights=experiment.weights,
             stops_beyond=experiment.stops_beyond,
             dp_sgd=experiment.planned_dp_sgd,
+            averaged_updates=_averaged_updates(experiment),
             secure=secure_plan(experiment, helper_key),
         )
         plan._code = code
@@ -196,6 +201,13 @@ class Plan(PlanTable):
     def admits(self, client: str) -> bool:
         """Returns whether this site may take part."""
         return client in (self.residents or "").split()
+
+
+def _averaged_updates(experiment: Experiment) -> int | None:
+    if experiment.training.learning_rate != "auto":
+        return None
+    is_by_round = experiment.aggregation.strategy in ("balanced", "paced")
+    return max(1, experiment.in_flight if is_by_round else experiment.quorum)
 
 
 def secure_plan(experiment: Experiment, own_key: str | None) -> SecurePlan | None:

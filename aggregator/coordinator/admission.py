@@ -136,6 +136,8 @@ class UpdateAdmission:
         #: For each site: how many of its updates in a row were too long.
         self._too_long: Counter[str] = Counter()
         self._measures = experiment.admission.norm_factor > 0
+        # [privacy] clips long updates. A rejection would depend on the data, which epsilon forbids.
+        self._rejects_long = self._measures and experiment.privacy is None
         self._any_extras = any_extras
         self._widens = experiment.participation.lora_ranks is not None
         self._takes_submodels = takes_submodels or self._widens
@@ -173,7 +175,7 @@ class UpdateAdmission:
         record = UpdateRecord.of(update, version - update.base_version, norms)
         if self._compares_in_buffer:
             self.outliers.note(record)
-        if self.outliers.too_long(record, model):
+        if self._rejects_long and self.outliers.too_long(record, model):
             if is_site(update.client):
                 self._too_long[update.client] += 1
             return "too_long"
@@ -187,7 +189,7 @@ class UpdateAdmission:
         of the second client shows that it has sent an outlier.
         """
         clients = buffer.held.clients
-        if not self._measures or len(clients) != 1 or update.client in clients:
+        if not self._rejects_long or len(clients) != 1 or update.client in clients:
             return None
         for record in buffer.records:
             if self.outliers.too_long(record, buffer.model):

@@ -28,7 +28,7 @@ from fluffle.aggregator.coordinator.workers import Workers
 from fluffle.schemas import Assignment, ClientFailed, ClientUpdate, Event, Experiment
 from fluffle.schemas.codec import one_line
 from fluffle.schemas.hang_timeout import FIRST_REPORT_S, LONGEST_S
-from fluffle.schemas.tables.update_steps import Custom, Noise
+from fluffle.schemas.tables.dp_sgd import may_add_noise
 from fluffle.schemas.wire.worker_news import MAX_ENTRIES
 
 #: The time between two looks at the open turns, in seconds.
@@ -70,9 +70,7 @@ class Dispatcher:
         self, experiment: Experiment, turns: Turns, workers: Workers, hangs: HangDetector
     ) -> None:
         #: Whether two updates of a turn could have different noise, and so reveal more than one.
-        self.adds_noise = experiment.dp_sgd is not None or any(
-            isinstance(step, Noise | Custom) for step in experiment.update_steps
-        )
+        self.adds_noise = may_add_noise(experiment.dp_sgd, experiment.update_steps)
         #: As ``WorkerNews.finished_turns``.
         self.finished: deque[int] = deque(maxlen=MAX_ENTRIES)
         #: The time of the next ``look``. inf: the run has no real workers.
@@ -188,10 +186,12 @@ class Dispatcher:
         self._unsent[turn.assignment_id] = _Unsent(True, attempts)
         self._give_precedence(turn, record, now)
 
-    def passed(self, turn: Assignment, was_lost: bool, now: float) -> None:
+    def passed(self, turn: Assignment, worker: str, was_lost: bool, now: float) -> None:
         """Send a turn again that a worker has not trained. was_lost: as the header ``RETURNED``."""
         record = self._record_of(turn, now)
         needs_other_worker = bool(record.attempts or record.failed_on)
+        if self.adds_noise:  # the turn then waits only for other workers' attempts
+            record.attempts.pop(worker, None)
         self._unsent[turn.assignment_id] = _Unsent(
             needs_other_worker, 1, now + was_lost * _CRASH_REPORT_S
         )
@@ -359,7 +359,7 @@ class Dispatcher:
                 continue
             turn, _ = self._turns.open[name]
             record = self._record_of(turn, now)
-            is_taken = record.attempts and not unsent.needs_other_worker
+            is_taken = record.attempts and (self.adds_noise or not unsent.needs_other_worker)
             if is_taken or now < unsent.not_before or self._must_wait(name, now):
                 continue
             only_for = None

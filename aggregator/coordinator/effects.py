@@ -284,6 +284,8 @@ class ResumeState:
     residents: dict[str, int] = field(default_factory=dict)
     #: With ``[dp_sgd]``: how many updates of each client have arrived, counted or not.
     trainings: dict[str, int] = field(default_factory=dict)
+    #: With ``[dp_sgd]``: the noisy number of patients in each client's first update.
+    noisy_counts: dict[str, int] = field(default_factory=dict)
     #: The sites that have reported a failure, and have no update in the ledger.
     failed_sites: list[str] = field(default_factory=list)
     #: The number of the next attempt for this version. Earlier attempts were already published.

@@ -52,7 +52,7 @@ class Turns(ABC):
 
     SAVED: ClassVar[Saved] = saved_fields(
         "next", "open", "roster", "unfinished", "resting", "_states", "_in_buffer", "trainings",
-        "_overdue", "unpublished", "between_rounds", patience="timeout",
+        "_overdue", "unpublished", "between_rounds", "_noisy_counts", patience="timeout",
         _waits="_lacks_client", first=None, _again=None, _cohort=None, _sampled=None,
         left_out=None, waiting=None, _busy=None, _sites_left_out=None, _trains_until=None,
     )  # fmt: skip
@@ -102,6 +102,9 @@ class Turns(ABC):
         self._max_trainings = plan.dp_sgd.trainings if plan.dp_sgd else None
         #: As ``ResumeState.trainings``.
         self.trainings = dict(checkpoint.trainings)
+        #: A client's turns repeat its count, because any worker may get them, and a new count would
+        #: cost epsilon.
+        self._noisy_counts = dict(checkpoint.noisy_counts)
         for client in self.trainings:
             is_listed = client in experiment.residents or not is_site(client)
             if is_listed and self.trainings_left(client) <= 0:
@@ -217,6 +220,7 @@ class Turns(ABC):
             return
         name = update.client
         self.trainings[name] = self.trainings.get(name, 0) + 1
+        self._noisy_counts.setdefault(name, update.examples)
         if self.trainings_left(name) > 0:
             return
         client = self.roster[name]
@@ -417,6 +421,7 @@ class Turns(ABC):
             version=version - self.unpublished,
             exact_version=self._EXACT_VERSION,
             after=self.state_of(client),
+            noisy_count=self._noisy_counts.get(client),
         )
         self.next += 1
         return self._add(assignment, now)

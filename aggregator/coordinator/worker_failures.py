@@ -69,7 +69,7 @@ class WorkerFailures:
             return None
         error = self._errors.get(answer.client, {}).get(answer.worker)
         if error is None or was_lost:
-            self._dispatcher.passed(turn, was_lost, now)
+            self._dispatcher.passed(turn, answer.worker, was_lost, now)
         elif not self.try_elsewhere(answer, error, now):
             return answer.model_copy(update={"reason": error})
         return None

@@ -340,6 +340,8 @@ class LedgerReader:
         )
         if self.experiment.dp_sgd is not None:
             checkpoint.trainings = self.arrived_updates()
+            counts = "SELECT client, examples FROM updates WHERE turn > 0 ORDER BY rowid DESC"
+            checkpoint.noisy_counts = dict(self.query(counts))
         return checkpoint
 
     def arrived_updates(self) -> Counter[str]:

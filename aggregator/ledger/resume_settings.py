@@ -15,6 +15,7 @@ from fluffle.schemas import Experiment
 from fluffle.schemas.table_base import MayChange
 from fluffle.schemas.tables.columns import without_scales
 from fluffle.schemas.tables.task_and_partition import VALIDATION
+from fluffle.schemas.tables.training import USUAL_RATE, TrainingTable
 
 _log = logging.getLogger(__name__)
 
@@ -83,5 +84,17 @@ def with_original_defaults(
             _log.info(
                 f"this run still uses aggregation.{key} = {kept!r}, the value with which it began"
             )
+    training = training_as_begun(experiment, stored)
+    if training != experiment.training:
+        _log.info(f"this run still uses {training.optimizer} at the rate {training.rate}")
     log_device_paths(experiment, stored)
-    return experiment.model_copy(update={"task": task, "aggregation": table})
+    return experiment.model_copy(update={"task": task, "aggregation": table, "training": training})
+
+
+def training_as_begun(experiment: Experiment, stored: Experiment) -> TrainingTable:
+    """Returns the experiment's ``[training]``. Up to 0.9.0, ``[dp_sgd]`` had no own defaults."""
+    table, before = experiment.training, stored.training
+    had_defaults = before.learning_rate == USUAL_RATE and before.optimizer in ("adam", "sgd")
+    if table.learning_rate != "auto" or not had_defaults:
+        return table
+    return table.model_copy(update=before.model_dump(include={"optimizer", "learning_rate"}))

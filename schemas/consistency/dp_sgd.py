@@ -40,6 +40,13 @@ class _Plan(Protocol):
 
 def check_dp_sgd(experiment: Settings) -> None:
     """Raises: ValueError if ``[dp_sgd]`` does not fit the rest of the experiment."""
+    training = experiment.training
+    is_private_sgd = experiment.dp_sgd is not None and training.optimizer.lower() == "sgd"
+    if training.learning_rate == "auto" and not is_private_sgd:
+        raise ValueError(
+            "training.learning_rate = 'auto' works only with [dp_sgd] and the optimizer sgd: "
+            "set a number"
+        )
     if experiment.dp_sgd is None:
         return
     if experiment.privacy is not None:
@@ -47,7 +54,6 @@ def check_dp_sgd(experiment: Settings) -> None:
             "[privacy] protects each client, and [dp_sgd] each patient, but a run has only one "
             "epsilon: remove one of these tables"
         )
-    training = experiment.training
     is_kept = training.keep_state or training.optimizer_state == "keep" or experiment.keeps_weights
     if experiment.residents and (is_kept or remembers(experiment.update_steps)):
         raise ValueError(_NO_STATES)

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from fluffle.plugins.registry import MECHANISM
-from fluffle.schemas.settings import Settings
+from fluffle.schemas.settings import AdmissionTable, Settings
+from fluffle.schemas.table_base import NoEffect
 from fluffle.schemas.tables.participation import separation_of
 
 #: Selections that depend on the clients' data, for example on their losses.
@@ -17,6 +18,8 @@ def check_privacy(experiment: Settings, stored: bool) -> None:
         return
     if not stored:
         MECHANISM.check_name("privacy.mechanism", table.mechanism)
+    if experiment.admission.norm_factor not in (0, AdmissionTable().norm_factor):
+        raise NoEffect("admission.norm_factor", "with [privacy], which clips long updates")
     participation = experiment.participation
     if participation.selection in BY_DATA:
         raise ValueError(

@@ -5,12 +5,14 @@ One client may make at most 100 million steps in a run.
 
 from __future__ import annotations
 
-from typing import Annotated
+from collections.abc import Mapping
+from typing import Annotated, Any
 
 from pydantic import Field
 
 from fluffle.schemas.table_base import PlanTable, Positive
 from fluffle.schemas.tables.training import TrainingTable
+from fluffle.schemas.tables.update_steps import Custom, Noise, Steps
 
 
 class DpSgdTable(PlanTable):
@@ -41,3 +43,22 @@ class DpSgdTable(PlanTable):
     def steps(self, training: TrainingTable) -> int:
         """Returns the number of steps of one training. It does not depend on a client's data."""
         return training.steps or round(training.epochs / self.sampling_rate)
+
+
+def may_add_noise(table: DpSgdTable | None, steps: Steps) -> bool:
+    """Returns whether two updates of a turn could differ in their noise, and so reveal more."""
+    return table is not None or any(isinstance(step, Noise | Custom) for step in steps)
+
+
+def with_private_optimizer(document: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Returns an experiment's tables with the optimizer and the rate that suit DP-SGD. A number as
+    the rate belongs to the same optimizer as without DP-SGD.
+    """
+    training = document.get("training", {})
+    if isinstance(training, TrainingTable):
+        training = training.model_dump(exclude_unset=True)
+    if document.get("dp_sgd") is None or not isinstance(training, Mapping):
+        return document
+    table = {"optimizer": "sgd", "learning_rate": "auto", **training}
+    is_suited = str(table["optimizer"]).lower() == "sgd" and table["learning_rate"] == "auto"
+    return {**document, "training": table} if is_suited else document

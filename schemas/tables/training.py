@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Annotated, Literal, get_args
 
-from pydantic import Field
+from pydantic import BeforeValidator, Field, TypeAdapter
 
 from fluffle.schemas.table_base import MayChange, NonNegative, OnlyWith, PlanTable, Positive, Scalar
 from fluffle.schemas.tables.learning_rate_schedules import (
@@ -19,6 +19,15 @@ ENGINE_NAMES: tuple[str, ...] = get_args(EngineName)
 DEFAULT_ENGINE = "tensorflow"
 #: The engines that train several clients in one step.
 ENGINES_WITH_LANES = ("jax",)
+#: The optimizer and the rate without ``[dp_sgd]``.
+USUAL_OPTIMIZER = "adam"
+USUAL_RATE = 0.001
+_POSITIVE = TypeAdapter[float](Positive)
+
+
+def _number_or_auto(rate: object) -> object:
+    """A union alone would report a wrong value once for each of its types."""
+    return rate if rate == "auto" else _POSITIVE.validate_python(rate, strict=True)
 
 
 class TrainingTable(PlanTable):
@@ -53,9 +62,13 @@ class TrainingTable(PlanTable):
     micro_batch_size: int | None = Field(None, ge=1, le=2**30)
     #: The clients' optimizer: sgd, adam, or the name of any other optimizer of Keras, or of
     #: torch.optim for a TorchTask. With Keras, sgd and adam are compiled into the training loop.
-    optimizer: str = "adam"
+    #: With [dp_sgd], the default is sgd, unless learning_rate is a number.
+    optimizer: str = USUAL_OPTIMIZER
     #: The learning rate of the clients' optimizer. fl.run also takes a function of the version.
-    learning_rate: Positive = 0.001
+    #: With [dp_sgd] and sgd, the default is "auto": a rate that suits each client's noise.
+    learning_rate: Annotated[Positive | Literal["auto"], BeforeValidator(_number_or_auto)] = (
+        USUAL_RATE
+    )
     #: sgd: the momentum.
     momentum: Annotated[float, OnlyWith("optimizer", ("sgd",))] = Field(0.0, ge=0, lt=1)
     #: sgd: use Nesterov momentum.
@@ -88,6 +101,16 @@ class TrainingTable(PlanTable):
     #: trained: no frozen weights; for a PeftModel, its adapter. Default: all, unless the task
     #: chooses trained, as a language task with LoRA does.
     save: Literal["all", "trained"] | None = None
+
+    @property
+    def rate(self) -> float:
+        """``learning_rate`` as a number. With "auto", it serves until DP-SGD has chosen one."""
+        return USUAL_RATE if self.learning_rate == "auto" else self.learning_rate
+
+    def without_auto_rate(self) -> TrainingTable:
+        """Returns the table for a training without DP-SGD."""
+        usual = {"optimizer": USUAL_OPTIMIZER, "learning_rate": USUAL_RATE}
+        return self.model_copy(update=usual) if self.learning_rate == "auto" else self
 
 
 #: Patterns for the paths of weights, such as "head/*". ``*`` matches any characters, ``/``

@@ -68,6 +68,8 @@ class OptionalFacts(Strict):
     lost_state: Literal["certainly", "perhaps"] | None = None
     #: What DP-SGD has protected: all rows of a group together, or each row.
     privacy_unit: Literal["group", "row"] | None = None
+    #: A worker has drawn DP-SGD's noise from a secret seed. Sites always do, and do not say so.
+    has_secret_noise: Literal[True] | None = None
     #: How long this slot has downloaded models since its last update, also beside a training. Small
     #: models arrive by themselves, and are not measured.
     download_s: NonNegative | None = None

@@ -91,6 +91,8 @@ def _warn_about_optimizer(model: keras.Model, training: TrainingTable) -> None:
     if _parameters(optimizer) == _parameters(RMSprop()):  # the default of compile()
         return
     name = type(optimizer).__name__
+    if training.learning_rate == "auto":  # what suits training without noise is no advice here
+        return
     if "optimizer" in chosen_keys(training) and training.optimizer.lower() != name.lower():
         return
     if not type(optimizer).__module__.startswith("keras."):

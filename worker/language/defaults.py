@@ -15,6 +15,7 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from fluffle.schemas.tables.task_and_partition import TaskTable
+from fluffle.schemas.tables.training import USUAL_RATE
 
 _BATCH = 8
 #: The examples that go through the model at once.
@@ -43,6 +44,8 @@ def defaults_for(
         found["training.micro_batch_size"] = _MICRO_BATCH
     if "learning_rate" not in training and not has_adapter():
         found["training.learning_rate"] = RATE_OF_ALL_WEIGHTS
+    elif "dp_sgd" in document:  # its own default was not chosen for pretrained models
+        found["training.learning_rate"] = USUAL_RATE
     of_turn = texts / clients
     if of_turn > _STEPS * batch and not {"epochs", "algorithm"} & training.keys():
         found["training.steps"] = _STEPS

@@ -26,12 +26,13 @@ def train_turn(
     step: TrainClient,
     state: Tensors | None,
     stop: Callable[[], bool] | None = None,
+    is_secret: bool = False,
 ) -> TrainingResult:
     """As ``LocalTrainer.train``. The result has the tensors of the turn's submodel, if it has one.
 
-    state: what the client has kept.
+    state: what the client has kept. is_secret: as in ``Job.with_secret_seed``.
     """
-    job = step.job(state)
+    job = step.job(state).with_secret_seed() if is_secret else step.job(state)
     base = step.base
     submodel = job.submodel
     plan = step.model.plan

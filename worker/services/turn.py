@@ -30,7 +30,7 @@ turn's last message. The driver acks the assignment after the turn.
 from __future__ import annotations
 
 from collections.abc import Callable, Generator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Literal
 
 from fluffle.schemas import (
@@ -114,7 +114,8 @@ class TrainClient:
         turn = self.assignment
         epochs = turn.epochs or (None if self.model.plan.training.steps else self.epochs)
         version = self.base_version
-        return Job(turn.client, turn.turn, epochs, state, version, turn.steps, None, turn.submodel)
+        job = Job(turn.client, turn.turn, epochs, state, version, turn.steps, None, turn.submodel)
+        return replace(job, noisy_count=turn.noisy_count) if turn.noisy_count else job
 
 
 @dataclass(slots=True)

@@ -30,7 +30,7 @@ from fluffle.schemas import (
     Tensors,
 )
 from fluffle.schemas.messages import ModelNotice, model_order
-from fluffle.schemas.tables.update_steps import Noise
+from fluffle.schemas.tables.dp_sgd import may_add_noise
 from fluffle.schemas.weights.rounded_model import as_received
 from fluffle.worker.engines.gpu_faults import (
     UnusableGpu,
@@ -215,18 +215,22 @@ class TurnRunner:
         self, turn: SlotTurn, step: steps.TrainClient
     ) -> ClientUpdate | BaseException | steps.TooOld | None:
         plan, client = step.model.plan, step.assignment.client
+        if turn.came_back and may_add_noise(plan.dp_sgd, plan.update or ()):
+            # Another worker may have answered, or may still train. Only the aggregator knows.
+            worker = self._worker.worker_id
+            self._worker.shutdown.submit(passed_turn(step.assignment, worker, was_lost=True))
+            return None
+        is_secret = plan.dp_sgd is not None
         try:
             self._worker.gpu.check(plan, self._trainers.of, client)
             trainer = self._trainers.of(plan)
             self._worker.at_work.note_examples(client, self._examples_of(plan, client))
             state = self._states.load(step, partial(self._is_wanted, step.assignment.run))
-            if turn.came_back and any(isinstance(s, Noise) for s in plan.update or ()):
-                self._warn_noise_again(step.assignment)
             stop = partial(self._should_stop, step)
             downloads = self._downloads.beside_training(client, self._news.may_prefetch())
             begin_phase(WorkPhase.TRAINING)
             with downloads, turn.span.start("train", base_version=step.model.version):
-                trained = train_turn(trainer, step, state, stop)
+                trained = train_turn(trainer, step, state, stop, is_secret)
             if self._news.is_finished(step.assignment):
                 raise TrainingStopped  # not every engine can stop, and the state must not be saved
             self._wait_training_time(step.takes_s(trained.examples) - trained.seconds, step.model)
@@ -238,6 +242,7 @@ class TurnRunner:
                 "received_bytes": self._worker.take_received() + of_turn,
                 "download_s": round(self._downloads.take_seconds(), 3) or None,
                 "upload_s": round(self._uploads.last_s, 3) or None,
+                "has_secret_noise": is_secret or None,
             }
             warn_if_unchanged(step, why_unchanged(step, trained))
             with turn.span.start("encode"):
@@ -305,13 +310,6 @@ class TurnRunner:
         run_id = str(newest.headers.get("run_id"))
         version = model_order(newest.headers).version
         return steps.is_too_old(base, run_id, version)
-
-    def _warn_noise_again(self, assignment: Assignment) -> None:
-        _log.warning(
-            f"The broker delivered the turn of client {assignment.client} again, so the client "
-            "trains again with new noise. If both updates arrive, they reveal more about the "
-            "client's data than one update."
-        )
 
     def _warn_lost_state(self, turn: SlotTurn) -> None:
         client = turn.assignment.client

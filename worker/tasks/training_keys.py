@@ -79,7 +79,7 @@ class TrainingKeys:
         schedule = self.table.version_schedule
         if schedule is None:
             return self.table
-        rate = self.table.learning_rate * schedule.at(version)
+        rate = self.table.rate * schedule.at(version)
         changes = {"learning_rate": rate, "version_schedule": Constant(kind="constant")}
         return self.table.model_copy(update=changes)
 

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import secrets
 from collections.abc import Callable, Hashable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Literal, NamedTuple, Protocol, runtime_checkable
 
 import numpy as np
@@ -38,14 +39,21 @@ class Job:
     version: int = 0
     #: The number of optimizer steps, if the strategy sets it for this turn.
     steps: int | None = None
-    #: A site's secret seed, which replaces the run's seed.
+    #: A secret seed, which replaces the run's seed.
     own_seed: int | None = None
     #: The only weights that the client has received, if not the whole model.
     submodel: Submodel | None = None
     #: DP-SGD: the noise for which a site's account is charged. Default: that of the plan.
     noise: DpSgdNoise | None = None
-    #: DP-SGD: the noisy number of patients that a site has already sent in this run.
+    #: DP-SGD: the noisy number of patients that the client has already sent in this run.
     noisy_count: int | None = None
+
+    def with_secret_seed(self) -> Job:
+        """Returns the job for DP-SGD under the real clock. Whoever knew the seed could remove the
+        noise. Each training needs a new one: with the same noise, and after a change of the data
+        or the plan, the difference of two updates would be exact.
+        """
+        return replace(self, own_seed=secrets.randbits(256))
 
     def streams(self, seed: int) -> RandomStreams:
         """Returns the training's random numbers in a run with this seed."""

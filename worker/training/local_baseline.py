@@ -14,9 +14,10 @@ def plan_alone(plan: Plan) -> Plan:
     DP-SGD, because nothing leaves.
     """
     plain = dict.fromkeys(("algorithm", "algorithm_parameters", "proximal_mu"))
+    plan = plan.without_dp_sgd()
     training = plan.training.model_copy(update=plain)
     without = dict.fromkeys(("asks", "extras"))
-    return plan.without_dp_sgd().model_copy(update={"training": training, **without})
+    return plan.model_copy(update={"training": training, **without})
 
 
 def train_alone(

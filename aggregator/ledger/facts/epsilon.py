@@ -100,8 +100,10 @@ def caveats(ledger: LedgerReader) -> list[str]:
     found = []
     if ledger.began_with_file():
         found.append(INITIAL_CAVEAT)
+    if ledger.meta.get("clock") == "virtual":
+        found.append("under the virtual clock, the noise comes from the seed, so it hides nothing")
     if experiment.dp_sgd is not None:
-        return found + patient_privacy.caveats(experiment)
+        return found + patient_privacy.caveats(ledger)
     if experiment.residents:
         found.append(
             "a site whose policy has [privacy] reads another epsilon, because it relies only on "
@@ -148,8 +150,7 @@ def caveats(ledger: LedgerReader) -> list[str]:
     ):
         found.append(
             f"{refused} updates were rejected because of their contents, so the clients' data "
-            "affect which updates count. With admission.norm_factor = 0, large updates are clipped "
-            "instead"
+            "affect which updates count"
         )
     if experiment.participation.mode == "concurrent" or experiment.participation.over_selection > 1:
         found.append(

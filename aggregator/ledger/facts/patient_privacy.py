@@ -18,12 +18,21 @@ _UNITS = """
 SELECT DISTINCT json_extract(facts, '$.privacy_unit')
 FROM optional_facts WHERE json_valid(facts)
 """
+#: A client sends a second noisy count only if its next turn has begun before the first one came.
+_COUNTS = "SELECT client, COUNT(DISTINCT examples) FROM updates WHERE turn > 0 GROUP BY client"
+_SEEDED = """
+SELECT 1 FROM optional_facts JOIN updates USING (update_id)
+WHERE turn > 0 AND client NOT GLOB '*[^0-9]*' AND json_valid(facts)
+AND json_extract(facts, '$.has_secret_noise') IS NULL LIMIT 1
+"""
 
 
 def releases_by_client(ledger: LedgerReader) -> dict[str, Counter[Gaussian]]:
     """Returns what each client has released. Raises: UserError without dp-accounting."""
     noise = _noise(ledger.experiment)
-    return {client: noise.releases(count) for client, count in ledger.arrived_updates().items()}
+    counts = dict(ledger.query(_COUNTS))
+    arrived = ledger.arrived_updates().items()
+    return {client: noise.releases(times, counts.get(client, 1)) for client, times in arrived}
 
 
 def epsilons_by_version(ledger: LedgerReader, delta: float) -> list[float]:
@@ -40,7 +49,8 @@ def epsilons_by_version(ledger: LedgerReader, delta: float) -> list[float]:
         most[version] = max(most[version], trainings[client])
     most[last] = max(ledger.arrived_updates().values(), default=0)
     noise = _noise(ledger.experiment)
-    after = cache(lambda count: epsilon_of(noise.releases(count), delta) if count else 0.0)
+    counts = max((number for _, number in ledger.query(_COUNTS)), default=1)
+    after = cache(lambda times: epsilon_of(noise.releases(times, counts), delta) if times else 0.0)
     return [*map(after, accumulate((most[one] for one in range(1, last + 1)), max))]
 
 
@@ -66,7 +76,7 @@ def adjacency(ledger: LedgerReader) -> str:
     return "protects each row, and not each patient, because the data have no groups"
 
 
-def caveats(experiment: Experiment) -> list[str]:
+def caveats(ledger: LedgerReader) -> list[str]:
     """Returns what epsilon does not cover."""
     found = [
         (
@@ -74,9 +84,13 @@ def caveats(experiment: Experiment) -> list[str]:
             "the columns' scales that come from them, or whether and when a client answers"
         )
     ]
-    if experiment.task.clients:
-        found.append("simulated clients draw their noise from the run's seed, so it hides nothing")
-    if experiment.residents:
+    is_real = ledger.meta.get("clock") != "virtual"
+    if is_real and ledger.has_optional_facts() and ledger.query(_SEEDED):
+        found.append(
+            "epsilon does not hold, because workers of 0.9.0 or earlier have drawn noise from the "
+            "run's seed. Start a new run"
+        )
+    if ledger.experiment.residents:
         found.append(
             "a site's own account can be larger, because it also has other runs, and updates that "
             "have not reached this run"

@@ -44,7 +44,8 @@ def add_task_defaults(
 
 def require_learning_rate(experiment: Experiment, code: Path) -> None:
     """Refuse a language task without a rate, in a command that does not load the task's model."""
-    is_set = "learning_rate" in experiment.training.model_fields_set
+    training = experiment.training
+    is_set = "learning_rate" in training.model_fields_set and training.learning_rate != "auto"
     if not is_set and _names_language_task(experiment.task.name, code):
         raise UserError(
             "the learning rate of a language_task depends on its model, which this command does "

@@ -1,4 +1,4 @@
-"""A sweep keeps the defaults of ``[aggregation]`` with which an earlier release began it. New runs
+"""A sweep keeps the defaults with which an earlier release began it. New runs
 get them too, because a row must not average over two formulas. A strategy that is new to the sweep
 gets today's defaults.
 """
@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import replace
 
 from fluffle.aggregator.ledger.earlier import aggregation_as_begun
+from fluffle.aggregator.ledger.resume_settings import training_as_begun
 from fluffle.schemas import Experiment
 from fluffle.sweeps.planned_run import PlannedRun
 
@@ -31,7 +32,7 @@ def earlier_defaults(
         began, given = stored.resolved.experiment, planned.resolved.experiment
         by_folder[stored.folder] = began
         by_row.setdefault(_row_of(planned), began)
-        if aggregation_as_begun(given, began, is_earlier) != given.aggregation:
+        if _as_begun(given, began, is_earlier) != given:
             by_method.setdefault(_method_of(given), began)
     if not by_method:
         return None
@@ -42,12 +43,17 @@ def earlier_defaults(
         began = began or by_method.get(_method_of(experiment))
         if began is None:
             return cell
-        table = aggregation_as_begun(experiment, began, is_earlier)
-        experiment = experiment.model_copy(update={"aggregation": table})
+        experiment = _as_begun(experiment, began, is_earlier)
         return replace(cell, resolved=replace(cell.resolved, experiment=experiment))
 
-    _log.info("this sweep still uses the defaults of [aggregation] with which it began")
+    _log.info("this sweep still uses the defaults with which it began")
     return adjust
+
+
+def _as_begun(experiment: Experiment, began: Experiment, is_earlier: bool) -> Experiment:
+    aggregation = aggregation_as_begun(experiment, began, is_earlier)
+    training = training_as_begun(experiment, began)
+    return experiment.model_copy(update={"aggregation": aggregation, "training": training})
 
 
 def _row_of(cell: PlannedRun) -> str:

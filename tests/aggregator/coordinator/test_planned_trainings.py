@@ -132,3 +132,27 @@ def test_a_resume_must_keep_the_planned_trainings(tmp_path, sites, versions):
     with pytest.raises(UserError, match=r"new run with more trainings.*set dp_sgd\.trainings = 10"):
         SiteFederation(tmp_path, sites, dp_sgd=DP_SGD, **changed)
     SiteFederation(tmp_path, sites, **limited(10) | changed).die()
+
+
+@MODES
+def test_later_turns_repeat_a_clients_noisy_count_also_after_a_restart(tmp_path, mode):
+    run = Federation(tmp_path, participation={"mode": mode}, **limited(5))
+
+    def told() -> dict[str, int | None]:
+        turns = run.service.coordinator.turns.open.values()
+        return {turn.client: turn.noisy_count for turn, _ in turns}
+
+    run.answer()  # version 0
+    assert {*told().values()} == {None}
+    for _ in range(3):
+        run.answer(8)
+    before = told()
+    run.service.pause()
+    run.die()
+    run.start()
+    with open_ledger(tmp_path) as ledger:
+        firsts = "SELECT client, examples, MIN(turn) FROM updates WHERE turn > 0 GROUP BY client"
+        sent = {client: count for client, count, _ in ledger.query(firsts)}
+    for counts in (before, told()):
+        assert counts
+        assert counts.items() <= sent.items()

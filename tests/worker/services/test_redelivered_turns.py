@@ -14,7 +14,7 @@ from fluffle.aggregator.run_context import RunContext
 from fluffle.aggregator.service import AggregatorService
 from fluffle.broker import Delivery, Envelope
 from fluffle.broker.embedded import EmbeddedBroker
-from fluffle.schemas import Assignment, Experiment, RunStamp
+from fluffle.schemas import Assignment, ClientUpdate, Experiment, RunStamp
 from fluffle.worker.services.client_state_store import ClientStates
 from fluffle.worker.services.redelivered_turns import RedeliveredTurns
 from fluffle.worker.services.shutdown import Shutdown
@@ -81,6 +81,75 @@ def test_a_training_longer_than_the_brokers_timeout_is_done_once(
     assert outcome == "finished"
     assert set(trainer.trainings.values()) == {1}
     assert LedgerReader(tmp_path).count("updates WHERE turn > 0") == 6
+
+
+class NeverAcks:
+    """A port that loses its connection after each answer, so that the broker hands the turn on."""
+
+    def __init__(self, broker: EmbeddedBroker, port: Any, sent: Counter[str]) -> None:
+        self._broker, self._port, self._sent = broker, port, sent
+        self._has_sent = False
+
+    def submit(self, envelope: Envelope) -> None:
+        self._port.submit(envelope)
+        self._has_sent = envelope.type == ClientUpdate.type
+        self._sent[envelope.message_id] += self._has_sent
+
+    def ack(self, delivery: Delivery) -> None:
+        if not self._has_sent:
+            self._port.ack(delivery)
+
+    def hand_on(self) -> None:
+        with self._broker.changed:
+            self._broker.assignments.give_back(self._port)
+            self._broker.changed.notify_all()
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._port, name)
+
+
+@pytest.mark.parametrize("has_answered", [True, False])
+@pytest.mark.timeout(60)
+def test_a_turn_with_noise_gets_one_update_whenever_its_worker_is_lost(
+    tmp_path: Path, has_answered: bool
+) -> None:
+    steps = [{"kind": "clip", "norm": 1.0}, {"kind": "noise", "std": 0.1}]
+    tables = EXPERIMENT.model_dump(exclude_unset=True) | {"update": steps}
+    broker, sent = EmbeddedBroker(), Counter[str]()
+    run = RunContext(Experiment.model_validate(tables), tmp_path, run_id="run", initial=WEIGHTS)
+    service = AggregatorService(run, broker.aggregator())
+    leading = threading.Thread(target=service.run)
+    leading.start()
+
+    def work(name: str, port: Any, **more: Any) -> tuple[Shutdown, threading.Thread]:
+        shutdown = Shutdown(port)
+        context = SlotContext(
+            worker_id=name, port=port, shutdown=shutdown, states=ClientStates(), **more
+        )
+        thread = threading.Thread(target=Slot(context, UsersTrainer).run)  # type: ignore[arg-type]
+        thread.start()
+        return shutdown, thread
+
+    lost = NeverAcks(broker, broker.worker("lost", 1), sent)
+    if has_answered:
+        answered = threading.Event()
+        shutdown, thread = work("lost", lost, on_turn=lambda answer: answered.set())
+        assert answered.wait(30)
+        shutdown.stop()
+        thread.join()
+    else:
+        assert lost.receive_assignment(30)
+    lost.hand_on()
+    other = NeverAcks(broker, port := broker.worker("other", 1), sent)
+    other.ack = port.ack  # type: ignore[method-assign]
+    shutdown, thread = work("other", other)
+    try:
+        leading.join(45)
+    finally:
+        service.stop()
+        shutdown.stop()
+        thread.join()
+    assert (service.outcome, max(sent.values())) == ("finished", 1)
 
 
 class FailsAtFirst(UsersTrainer):

@@ -91,7 +91,7 @@ class RandomInputs:
         """Returns the learning rate of each step, shape (lanes, epochs, steps of an epoch)."""
         table = self._table
         steps = shape.rows + (1 if shape.rest else 0)
-        rate = table.learning_rate
+        rate = table.rate
         if table.version_schedule is not None:
             rate *= table.version_schedule.at(version)
         of_step = np.ones((len(mine.counts), shape.epochs, steps))

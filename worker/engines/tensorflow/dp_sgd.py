@@ -105,6 +105,9 @@ class TensorFlowDpSgdTrainer(DpSgdTrainer, TensorFlowTrainer):
     def _on_device(self, vector: Array) -> list[Tensor]:
         return list(tf.split(vector, self._sizes))
 
+    def _use_rate(self, rate: float, version: int) -> None:
+        self._local_optimizer.use_rate(rate, version)
+
     def _descend(self, sums: list[Tensor], factor: float) -> None:
         call_unchecked(self._optimise, [*sums, tf.constant(factor, tf.float32)])
 

@@ -36,7 +36,7 @@ class _Fused:
 
     def __init__(self, table: TrainingTable, variables: Sequence[Variable]) -> None:
         #: The learning rate of the next step, as a number or a tensor.
-        self.learning_rate: Tensor = table.learning_rate
+        self.learning_rate: Tensor = table.rate
         self._variables = variables
         #: All variables that the optimizer keeps between steps.
         self.variables: list[Variable] = []

@@ -58,11 +58,16 @@ class LocalOptimizer:
         purpose: identifies the training within the turn, because some algorithms train twice.
         """
         if self._table.version_schedule is not None:
-            self._of_version.assign(self._table.version_schedule.at(job.version))
+            self.use_rate(self._table.rate, job.version)
         if self._keeps:
             kept: Sequence[Any] = group(optimizer_group(purpose), job.state or {}) or self._first
             for variable, value in zip(self._begins, kept, strict=True):
                 variable.assign(value)
+
+    def use_rate(self, rate: float, version: int) -> None:
+        """Let a training of this version use this rate in place of ``training.learning_rate``."""
+        schedule = self._table.version_schedule
+        self._of_version.assign(rate / self._table.rate * (schedule.at(version) if schedule else 1))
 
     def kept(self, purpose: Purpose) -> Tensors:
         """Returns the optimizer's state after the training. The client keeps this state for its
@@ -90,8 +95,8 @@ class LocalOptimizer:
         gradients: one for each weight, None if the loss does not depend on it.
         """
         table = self._table
-        if table.local_schedule is not None or table.version_schedule is not None:
-            rate = table.learning_rate * self._of_version
+        if table.local_schedule or table.version_schedule or table.learning_rate == "auto":
+            rate = table.rate * self._of_version
             if table.local_schedule is not None:
                 rate *= factor(table.local_schedule, tf.cast(self._step, tf.float32))
                 self._step.assign_add(1)

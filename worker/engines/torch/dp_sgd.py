@@ -256,6 +256,9 @@ class TorchDpSgdTrainer(DpSgdTrainer, TorchTrainer):
     def _on_device(self, vector: Array) -> list[Tensor]:
         return list(_moved(vector).split(self._sizes))
 
+    def _use_rate(self, rate: float, version: int) -> None:
+        self._optimizer.use_rate(rate, version)
+
     def _descend(self, sums: list[Tensor], factor: float) -> None:
         for weight, total in zip(self._parameters, sums, strict=True):
             weight.grad = (total * factor).view(weight.shape).to(weight.dtype)

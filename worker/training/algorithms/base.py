@@ -125,7 +125,7 @@ class Turn:
     def learning_rate(self) -> float:
         """The rate of this turn: ``training.learning_rate`` with ``training.version_schedule``."""
         schedule = self.plan.training.version_schedule
-        return self.plan.training.learning_rate * (schedule.at(self.version) if schedule else 1.0)
+        return self.plan.training.rate * (schedule.at(self.version) if schedule else 1.0)
 
 
 #: A function that makes a turn from its two functions ``local_training`` and ``full_gradient``.

@@ -29,7 +29,7 @@ def norm(table: TrainingTable, steps: int) -> float:
     momentum and proximal term.
     """
     rho = table.momentum
-    pull = table.learning_rate * (table.proximal_mu or 0.0)
+    pull = table.rate * (table.proximal_mu or 0.0)
     moved = velocity = total = 0.0  # in units of eta
     for step in range(steps):
         gradient = (1.0 if step == 0 else 0.0) - pull * moved

@@ -39,6 +39,7 @@ from fluffle.worker.training.dp_sgd.checks import (
     check_separable,
     check_single_rows_count,
 )
+from fluffle.worker.training.dp_sgd.learning_rate import suitable_rate
 from fluffle.worker.training.dp_sgd.left_out import LeftOut
 from fluffle.worker.training.dp_sgd.noise import noise_of_steps
 from fluffle.worker.training.dp_sgd.patients import Patients, privacy_unit
@@ -71,6 +72,10 @@ _TRIED_IF_FLAT = 100
 _IF_FLAT = "Check that the loss of a batch of one example changes with the model's output."
 #: Large weights can saturate an activation, and small ones may not reach the margin of a hinge.
 _RANDOM_SCALES = (0.1, 1.0, 0.01, 1000.0) * 2
+_EXACT_ENCODING = (
+    "The epsilon of [dp_sgd] does not cover the columns' encoding, which comes from the exact "
+    "data. State its values in the reader's arguments, or in task.columns."
+)
 _UNITS = {
     "group": "each group of the data, such as a patient, with all its rows",
     "row": "each row, as the data have no groups. A person with several rows is less protected",
@@ -134,6 +139,10 @@ class DpSgdTrainer(ModelTrainer):
     @abstractmethod
     def _on_device(self, vector: Array) -> list[Tensor]:
         """Returns the vector in one piece for each weight."""
+
+    @abstractmethod
+    def _use_rate(self, rate: float, version: int) -> None:
+        """Give the optimizer this rate, for a training of this version."""
 
     @abstractmethod
     def _descend(self, sums: list[Tensor], factor: float) -> None:
@@ -205,12 +214,14 @@ class DpSgdTrainer(ModelTrainer):
                 f"dp_sgd.delta = {self._table.delta:g} is not below 1 / {patients:,} patients, so "
                 "the guarantee allows that some are revealed. Choose a much smaller delta."
             )
+        if self._learns_encoding:
+            _log.warning(f"{_EXACT_ENCODING} Until then, it trains only under the virtual clock.")
+
+    @cached_property
+    def _learns_encoding(self) -> bool:
+        """A site's reader refuses this itself."""
         table = description_of(examples_of(self.task, "dataset")).table
-        if table is not None and table.learns:  # a site's reader refuses this itself
-            _log.warning(
-                "The epsilon of [dp_sgd] does not cover the columns' encoding, which comes from "
-                "the exact data. State its values in the reader's arguments, or in task.columns."
-            )
+        return table is not None and table.learns
 
     def _try_gradients(self) -> None:
         """A step counts a failing patient as zero, so it cannot notice that all of them fail.
@@ -335,9 +346,13 @@ class DpSgdTrainer(ModelTrainer):
         """Train the model as it is now. Returns the noisy number of patients."""
         if job.steps or job.epochs not in (None, self.plan.training.epochs):
             self._warn("The steps or epochs that the strategy sets have no effect with [dp_sgd].")
+        if job.own_seed is not None and self._learns_encoding:
+            raise UserError(_EXACT_ENCODING)
         noise = job.noise or dp_sgd_noise(self._table, self.plan.training)
         patients = Patients(self._indices_of(job.client), self._numbers)
         count = job.noisy_count or self._noisy_count(job, len(patients), noise.count_noise)
+        if self.plan.training.learning_rate == "auto":
+            self._use_rate(suitable_rate(self.plan, noise, count), job.version)
         streams = job.streams(self.plan.seed)
         of_samples, of_noise = streams.generator("patients"), streams.generator("gradient_noise")
         left_out = LeftOut(self._concatenated)

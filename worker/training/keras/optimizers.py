@@ -27,7 +27,7 @@ def make_keras_optimizer(table: TrainingTable) -> keras.Optimizer:
     if table.optimizer.lower() == "sgd":
         parameters = {"momentum": table.momentum, "nesterov": table.nesterov} | parameters
     try:
-        made = kind(learning_rate=table.learning_rate, **parameters)
+        made = kind(learning_rate=table.rate, **parameters)
         if no_decay:
             made.exclude_from_weight_decay(var_names=no_decay)
     except (ValueError, TypeError) as error:

@@ -45,7 +45,7 @@ INPUTS = {
             global-model.run header.run_id header.run_started header.epoch header.version
             header.attempt header.answered header.best_is_result
             header.best_follows header.best_version global-model.site_states header.resumed_from
-            plan.sends plan.extras plan.bits secure.max_value secure.scale
+            plan.sends plan.extras plan.bits plan.averaged_updates secure.max_value secure.scale
             request.subject request.run_id request.version request.model_sha256 request.protocol
         """,
         Authority.NO_EFFECT: """

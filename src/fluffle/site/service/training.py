@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import hmac
 import logging
-import secrets
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -79,11 +78,9 @@ def train(site: SiteContext, step: TrainClient, received_bytes: int) -> SiteTrai
     begin_phase(WorkPhase.TRAINING)
     job = replace(step.job(state), own_seed=seed)
     if (private := model.plan.dp_sgd) is not None:
-        # A repeated turn needs new noise. With the same noise, and after a change of the data or
-        # the plan, the difference of two updates would be exact.
         noise = dp_sgd_noise(private, model.plan.training)
         count = site.gate.noisy_count(model.plan)
-        job = replace(job, own_seed=secrets.randbits(256), noise=noise, noisy_count=count)
+        job = replace(job.with_secret_seed(), noise=noise, noisy_count=count)
     trained = trainer.train(step.base, job)
     # With DP-SGD, a decision by the exact number would reveal one patient.
     site.gate.end_training(trained.examples if private else trainer.patients(trained.examples, job))

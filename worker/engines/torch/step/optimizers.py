@@ -82,8 +82,7 @@ class TorchOptimizer:
         )
         self.skips_steps = scale is None
         self._min_scale = scale if scale and self._scales_loss else 0.0
-        schedule = self._table.version_schedule
-        self._rate = self._table.learning_rate * (schedule.at(job.version) if schedule else 1.0)
+        self.use_rate(self._table.rate, job.version)
         self._steps = 0
         if self._inner is None:
             return
@@ -92,6 +91,11 @@ class TorchOptimizer:
         self._inner.state.clear()
         if start := kept or copy.deepcopy(self._first):
             self._inner.load_state_dict(self._inner.state_dict() | {"state": start})
+
+    def use_rate(self, rate: float, version: int) -> None:
+        """Let a training of this version use this rate in place of ``training.learning_rate``."""
+        schedule = self._table.version_schedule
+        self._rate = rate * (schedule.at(version) if schedule else 1.0)
 
     def kept(self, purpose: Purpose) -> Tensors:
         """Returns the optimizer's state that the client keeps for its next training."""
@@ -218,7 +222,7 @@ def _make_optimizer(
         options = {"momentum": table.momentum, "nesterov": nesterov} | options
     options = {key: tuple(v) if isinstance(v, list) else v for key, v in options.items()}
     try:
-        return kind(groups, lr=table.learning_rate, **options)
+        return kind(groups, lr=table.rate, **options)
     except (ValueError, TypeError, IndexError, RuntimeError) as error:
         raise UserError(
             f"training.optimizer_parameters: {kind.__name__}: {quoted(error)}"
