@@ -68,7 +68,8 @@ NOT_SAVED = {
     "TurnTimeout": "_most _said",
     # A selection observes the ledger's versions again.
     "Selector": "_absent _admits_all _arrival _clients _duration _seed selection",
-    "UpdateAdmission": """rules _any_extras _widens _takes_submodels _measures _compares_in_buffer
+    "UpdateAdmission": """rules _any_extras _widens _takes_submodels _measures
+        _rejects_long _compares_in_buffer
         _too_long""",
     "OutlierDetector": "_table _sends _medians _scales",
     "StragglerWait": "_allowance _experiment",

@@ -45,6 +45,8 @@ def parts_of(one: Captured) -> Iterable[Captured] | None:
         return _of_tensor(one, _is(value, "torch.nn", "Parameter"))
     if _is(value, "torch.nn", "Module"):
         return _of_module(one)
+    if _is(value, "torch.optim", "Optimizer"):
+        return [one.part("", type(value).__name__), one.part(".defaults", value.defaults)]
     if _is(value, "keras", "Layer"):
         return _of_layer(one)
     if _is(value, "pandas", "DataFrame") or _is(value, "pandas", "Series"):
