@@ -21,6 +21,15 @@ Two scans with such names are both left out.
 In every study of scans, a file that fits two paths belongs to the narrower one, so masks may lie
 beside their images. If ``{patient}`` is a file's whole name, files of the same name are either all
 trained on or all held out.
+
+A file that can only be read as a whole, such as a workbook or a JSON list, must be valid, and an
+``.npz`` file must have no Python objects.
+
+An export can let one patient change the others. For a single gap, pandas writes a whole column as
+floats. The readers still recognise classes and identifiers, but identifiers above 2^53 lose digits,
+and a language model's answer 7 becomes the text 7.0. With one text such as <5, pandas ignores its
+``decimal=","`` in the whole column. The header decides how all rows are read: a new column
+``session`` changes which rows belong to the scans in ``{session}``.
 """
 
 from __future__ import annotations
