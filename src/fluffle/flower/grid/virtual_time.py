@@ -1,6 +1,8 @@
 """The module ``time`` as an app sees it under the virtual clock.
 
 A ServerApp sleeps on the run's clock, and reads it. A ClientApp's sleep makes its reply later.
+Time-outs, a message's ``ttl`` and the ServerApp's ``metadata.created_at`` are on this clock too.
+After a time-out, the node goes on working, and ``pull_messages`` gives the late reply.
 """
 
 from __future__ import annotations

@@ -4,6 +4,26 @@ A site's assessments leave under other limits, so the organiser may know a count
 printed. Each site's ``min_count`` decides. A count is not printed if it is small, or if a small one
 would follow by a subtraction, also from the table of patients. Nor is a figure printed that
 has such a count as its numerator or denominator, because its digits and its interval give it away.
+
+So these figures are missing in all formats, for the site and for the totals that include it:
+
+- Without the outcomes: accuracy, sensitivity, specificity, observed / expected, recall, precision,
+  F1, and the ROC and calibration curves.
+- Without the right or wrong predictions: sensitivity and specificity, unless the bins give an
+  estimate without a small count. The accuracy is missing if all wrong predictions together, or all
+  right ones, are few. If they are few only in one fold's line, all folds lack the accuracy, and the
+  sites keep it.
+- Without the scans with a lesion: missed lesions, false findings, the interval of a Dice, and the
+  mean over sites.
+- Without the patients and examples: all of the above, and the Brier score. Of the totals, only the
+  AUC and the slope can stay.
+
+The main metric then has only three digits, also in CSV and JSON. An AUC that rests on a single
+patient with an outcome is left out, because its missing interval would show this.
+
+If a site withholds its table or its outcomes without a reason, as under a privacy budget, these
+counts are treated as small. If its policy shares no table of patients, the limits in its
+``[evaluation]`` apply instead, and a regression hides counts below 10.
 """
 
 from __future__ import annotations
