@@ -83,10 +83,10 @@ test-extras: $(EXTRAS)/installed.stamp ## Test with Flower, PyTorch, Lightning, 
 	@$(call pytest,$(EXTRAS),extras and $(or $(MARKS),not nightly)) $(TESTS) $(ARGS)
 
 test-cards: $(EXTRAS)/installed.stamp ## Test the PyTorch engine on a stand-in for CUDA and MPS (needs Linux and g++)
-	@scripts/test-cards $(EXTRAS) $(ARGS)
+	@scripts/test-gpu $(EXTRAS) $(ARGS)
 
 test-bus: $(DEV) $(CUDA)/installed.stamp ## Count what TensorFlow copies to a stand-in for a GPU (needs gcc; installs 9 GB)
-	@FLUFFLE_TEST_GPU_PYTHON="tests/cards/standins/tensorflow/with-standin $(CUDA)/bin/python" \
+	@FLUFFLE_TEST_GPU_PYTHON="tests/gpu/standins/tensorflow/with-standin $(CUDA)/bin/python" \
 	  $(BIN)/pytest tests/worker/engines/test_gpu.py -k on_a_stand_in $(ARGS)
 
 test-all: test test-thorough test-extras ## Run the quick and the slow tests, in both environments

@@ -80,10 +80,10 @@ def run(*command: str | Path) -> Result:
 
 def machine(pythons: dict[str, str]) -> list[str]:
     query = "--query-gpu=name,compute_cap,memory.total,driver_version"
-    cards = run("nvidia-smi", query, "--format=csv,noheader").printed.splitlines()
+    gpus = run("nvidia-smi", query, "--format=csv,noheader").printed.splitlines()
     commit = run("git", "describe", "--always", "--dirty").printed
     return [
-        f"- GPU, compute capability, memory, driver: {'; '.join(cards) or 'nvidia-smi names none'}",
+        f"- GPU, compute capability, memory, driver: {'; '.join(gpus) or 'nvidia-smi names none'}",
         f"- System: {platform.platform()}, {os.cpu_count()} cores",
         f"- Fluffle's commit: {commit or 'unknown'}",
         *(f"- For {use}: {run(one, '-c', PACKAGES).printed}" for use, one in pythons.items()),

@@ -38,8 +38,8 @@ def train(
     steps: this many batches instead of one epoch.
     """
     machine = int(os.environ["SITE"])
-    with (workload.folder() / f"card{machine}").open("w") as card:
-        fcntl.flock(card, fcntl.LOCK_EX)
+    with (workload.folder() / f"gpu{machine}").open("w") as gpu:
+        fcntl.flock(gpu, fcntl.LOCK_EX)
         began = time.time()
         result = workload.train(weights, share, version, seconds_for(place(), steps), steps)
         line = json.dumps([name, machine, share, version, began, time.time()])

@@ -125,7 +125,7 @@ def test_a_centre_without_a_study_says_so(centre, monkeypatch):
     assert "write STUDY=FOLDER into .env" in refused.value.stderr
 
 
-def test_with_gpus_workers_and_evaluator_share_the_cards():
+def test_with_gpus_workers_and_evaluator_share_the_gpus():
     ours = services("compose.yaml", "compose.gpu.yaml")
     for name in ("worker", "evaluator"):
         (device,) = ours[name]["deploy"]["resources"]["reservations"]["devices"]

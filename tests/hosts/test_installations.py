@@ -31,7 +31,7 @@ KERAS = replace(
     versions=["keras==3.16.0", "tensorflow==2.22.0", "tensorflow-cpu==2.22.0"],
     named=[],
 )
-CARD = HostGpus(cards=["L4"], capability=89, cuda=13)
+GPU = HostGpus(names=["L4"], capability=89, cuda=13)
 
 
 def python(prefix: str, version: str = PYTHON, **packages: str) -> HostPython:
@@ -40,7 +40,7 @@ def python(prefix: str, version: str = PYTHON, **packages: str) -> HostPython:
     return HostPython(path=path, version=version, prefix=prefix, folders=folders, packages=packages)
 
 
-def best(packages: Packages, pythons: list[HostPython], gpus: HostGpus = CARD) -> dict:
+def best(packages: Packages, pythons: list[HostPython], gpus: HostGpus = GPU) -> dict:
     return installations_for(packages, pythons, gpus)[0].message(packages, gpus)
 
 
@@ -67,7 +67,7 @@ def test_the_tensorflow_of_an_image_gets_no_second_cuda() -> None:
 def test_an_image_serves_only_with_a_version_that_all_accept() -> None:
     old, usual = python("/old", torch="2.1.0"), python("/usual", torch="2.8.0")
     same = python("/same", torch="2.13.0+cu126")
-    offered = installations_for(TORCH, [old, usual, same], CARD)
+    offered = installations_for(TORCH, [old, usual, same], GPU)
     assert [one.of_image.get("torch") for one in offered] == ["2.13.0+cu126", "2.8.0", None]
     assert not best(replace(TORCH, named=["Torch==2.13.0"]), [usual])["inherited"]
     assert not best(replace(TORCH, cpu=["numpy"], gpu=["numpy"], named=[]), [usual])["inherited"]
@@ -84,17 +84,17 @@ def test_an_image_serves_only_with_a_version_that_all_accept() -> None:
         (KERAS, 70, 12, "nvidia-cudnn-cu12<9.11"),
     ],
 )
-def test_the_build_fits_the_driver_and_the_card(
+def test_the_build_fits_the_driver_and_the_gpu(
     packages: Packages, capability: int, cuda: int, constraint: str
 ) -> None:
-    gpus = HostGpus(cards=["card"], capability=capability, cuda=cuda)
+    gpus = HostGpus(names=["L4"], capability=capability, cuda=cuda)
     first = best(packages, [python("/usr")], gpus)["contents"]["constraints"][0]
     assert constraint in first
     assert ("torchvision==0.28.0" in first) == (constraint == "torch==2.13.0")
 
 
 def test_only_a_version_that_was_not_intended_is_a_surprise() -> None:
-    image, _ = installations_for(TORCH, [python("/usr", torch="2.8.0")], CARD)
+    image, _ = installations_for(TORCH, [python("/usr", torch="2.8.0")], GPU)
     installed = {"torch": "2.8.0", "numpy": "2.3.1", "pika": "1.3.2"}
     assert image.differences(TORCH, installed) == (
         "torch 2.8.0 instead of 2.13.0",
@@ -109,15 +109,15 @@ def test_the_packages_fit_the_numpy_of_an_image(numpy: str, expected: list[str])
     packages = replace(KERAS, versions=["numpy==2.3.1", "pyarrow==26.0.0"])
     image = python("/usr", tensorflow="2.19.1", numpy=numpy)
     over_image, alone = (
-        one.message(packages, CARD)["contents"]["constraints"][0]
-        for one in installations_for(packages, [image], CARD)
+        one.message(packages, GPU)["contents"]["constraints"][0]
+        for one in installations_for(packages, [image], GPU)
     )
     assert over_image == [packages.fluffle, "tensorflow==2.19.1", *expected]
     assert alone == [packages.fluffle, *packages.versions]
 
 
 def test_a_driver_of_cuda_11_gets_no_cuda_12_but_may_use_its_image() -> None:
-    gpus = HostGpus(cards=["T4"], capability=75, cuda=11)
+    gpus = HostGpus(names=["T4"], capability=75, cuda=11)
     assert best(KERAS, [python("/usr")], gpus)["contents"]["required"] == KERAS.cpu
     chosen = best(TORCH, [python("/usr", torch="2.7.1+cu118")], gpus)
     assert (chosen["frameworks"], chosen["device"]) == (["torch"], "gpu")
@@ -139,7 +139,7 @@ def test_an_old_driver_is_named_before_pip_runs(
     job = HostJob(None, [], packages, expected=None, arguments=[], variables={})
     log = HostLog("rented", tmp_path / "log")
     log.begin("connecting")
-    gpus = {"cards": ["T4"], "cuda": cuda}
+    gpus = {"names": ["T4"], "cuda": cuda}
     found = {"kind": "found", "pythons": [python("/usr").model_dump()], "gpus": gpus}
     Preparation(job, log).answer(found, lambda frame: True)
     assert ("driver 525 or newer" in log.file.read_text()) == is_told

@@ -113,7 +113,7 @@ def test_hosts_train_a_project_and_nothing_outlives_the_centre(
     data = write_data(tmp_path / "scans")
     libraries = shutil.copytree(driver["LD_LIBRARY_PATH"], rental.folder / "driver")
     own(libraries)
-    with_driver = {"LD_LIBRARY_PATH": str(libraries), "DRIVER_CARDS": "2", "DRIVER_CUDA": "13000"}
+    with_driver = {"LD_LIBRARY_PATH": str(libraries), "DRIVER_GPUS": "2", "DRIVER_CUDA": "13000"}
     good = rental.started("good", variables=with_driver | {"DRIVER_ERROR": "0"})
     other = rental.started("other", variables=with_driver | {"DRIVER_ERROR": "803"})
     empty = rental.started("empty")

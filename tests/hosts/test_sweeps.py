@@ -57,10 +57,10 @@ class Line(fl.TorchTask):
         return x, (x[:, 0] > 0.5).long()
 """
 #: The good host waits until the bad one has failed.
-BAD_CARD = """
+BAD_GPU = """
 class Picky(Clouds):
     def train(self, *arguments):
-        if "BAD_CARD" in os.environ:
+        if "BAD_GPU" in os.environ:
             Path(os.environ["GATE"]).touch()
             raise RuntimeError("CUDA error: uncorrectable ECC error")
         wait_at_gate()
@@ -164,15 +164,15 @@ def test_three_hosts_with_pytorch_lose_one_and_make_the_table(
 
 @pytest.mark.nightly
 @on_hosts
-def test_a_tuning_with_checkpoints_survives_a_bad_card(
+def test_a_tuning_with_checkpoints_survives_a_bad_gpu(
     rental: Rental, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, said: list[str]
 ) -> None:
     experiment = toy.write_toy(tmp_path / "project")
-    (experiment.parent / "picky.py").write_text(toy.TASK + GATE + BAD_CARD)
+    (experiment.parent / "picky.py").write_text(toy.TASK + GATE + BAD_GPU)
     good, bad = rental.started("good"), rental.started("bad")
     lines = rental.file(good).read_text(), rental.file(bad).read_text()
     file = rental.file()
-    file.write_text(f"export GATE={rental.folder / 'gate'}\n{lines[0]}BAD_CARD=1 {lines[1]}")
+    file.write_text(f"export GATE={rental.folder / 'gate'}\n{lines[0]}BAD_GPU=1 {lines[1]}")
     keys = {"task": "picky.py:Picky", "tune": {"quorum": [2, 3, 4]}, "seeds": 2, "progress": False}
     alone = fl.sweep(experiment, out=tmp_path / "alone", **keys)
     monkeypatch.setenv("FLUFFLE_CHECKPOINT_EVERY", "0.05s")

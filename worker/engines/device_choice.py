@@ -22,7 +22,7 @@ from fluffle.worker.engines.gpu_discovery import (
     hide_other_gpus,
 )
 from fluffle.worker.engines.gpu_faults import UnusableGpu, check_kernels
-from fluffle.worker.engines.gpu_records import CARDS
+from fluffle.worker.engines.gpu_records import GPUS_FOLDER
 from fluffle.worker.engines.interface import Engine
 from fluffle.worker.engines.nvidia_driver import why_hidden, why_too_old, why_unsupported
 
@@ -96,7 +96,7 @@ def take_gpu(folder: Path) -> None:
     if len(visible) < 2:
         return
     try:
-        number = _free_gpu(visible, folder / CARDS)
+        number = _free_gpu(visible, folder / GPUS_FOLDER)
     except OSError as error:
         number = secrets.randbelow(len(visible))
         _log.warning(f"The GPU is chosen at random, because {folder} cannot be used: {error}")

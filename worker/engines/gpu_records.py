@@ -11,8 +11,8 @@ from fluffle.worker.engines.process_records import ProcessRecords
 
 _warn = WarnOnce(logging.getLogger(__name__))
 
-#: The folder for all GPUs in the state folder. It is the same in every release.
-CARDS = "cards"
+#: The folder for all GPUs in the state folder. Its name is the same in every release.
+GPUS_FOLDER = "cards"
 
 
 class GpuRecords(ProcessRecords):
@@ -21,7 +21,7 @@ class GpuRecords(ProcessRecords):
     def __init__(self, topic: str, wait_s: float) -> None:
         identity = next((gpu.identity for gpu in gpus().visible), "unknown")
         super().__init__(
-            state_folder() / CARDS / identity / topic,
+            state_folder() / GPUS_FOLDER / identity / topic,
             wait_s,
             lambda why: _warn(f"This process uses the GPU as if it were alone, because {why}"),
         )

@@ -191,14 +191,14 @@ class Hosts:
 
 def _rental_of(host: Host, name: str, job: HostJob) -> Rental:
     found = host.preparation
-    cards = found.gpus.cards[:MAX_GPUS]
+    gpus = found.gpus.names[:MAX_GPUS]
     return Rental(
         host=name,
         worker=host.name,
-        gpus=len(cards),
+        gpus=len(gpus),
         began_at=host.added_at,
         ended_at=host.ended_at or time.time(),
-        cards=cards,
+        cards=gpus,
         driver=found.gpus.driver,
         python=found.python,
         packages=found.packages,

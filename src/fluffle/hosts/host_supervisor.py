@@ -84,7 +84,7 @@ class Host:
     @property
     def workers(self) -> list[str]:
         """The names of its workers, as far as its GPUs are known."""
-        gpus = len(self.preparation.gpus.cards[:MAX_GPUS]) or 1
+        gpus = len(self.preparation.gpus.names[:MAX_GPUS]) or 1
         return [f"{self.name}-{number}" for number in range(gpus * self._job.workers_per_gpu)]
 
     def absences(self) -> dict[str, float]:
@@ -312,7 +312,7 @@ class Host:
                 return
             self._set_cause("")
             self._is_unprepared = False
-            gpus = len(self.preparation.gpus.cards)
+            gpus = len(self.preparation.gpus.names)
             amount = {0: "no GPU", 1: "1 GPU"}.get(gpus, f"{gpus} GPUs")
             ready = "ready again" if self._ready_at else "ready"
             self.log.begin(f"{ready}, with {amount}", is_logged=True)

@@ -48,7 +48,7 @@ class HostPython(BaseModel):
 class HostGpus(BaseModel):
     """NVIDIA's GPUs and driver, as ``probe.py`` describes them."""
 
-    cards: list[str]
+    names: list[str]
     #: The compute capability of the oldest GPU, such as 75. 0: unknown.
     capability: int = 0
     #: The newest major version of CUDA that the driver runs.
@@ -83,10 +83,10 @@ class Installation:
             "image": self.python.prefix,
             "inherited": inherited,
             "frameworks": [name.removesuffix("-cpu") for name in self.of_image],
-            "device": "gpu" if gpus.cards else "cpu",
+            "device": "gpu" if gpus.names else "cpu",
             "is_editable": packages.is_editable,
             # Builds of frameworks do not replace each other cleanly, so each has its environment.
-            "key": [sorted(names), fixed, inherited, bool(gpus.cards and (names or kept))],
+            "key": [sorted(names), fixed, inherited, bool(gpus.names and (names or kept))],
             "contents": {
                 "required": self.required,
                 "constraints": [
@@ -125,7 +125,7 @@ def installations_for(
     packages: Packages, pythons: Sequence[HostPython], gpus: HostGpus
 ) -> list[Installation]:
     """Returns the installations that a host may try, the best first. The last uses no image."""
-    required = packages.gpu if gpus.cards and not runs_no_build(gpus.cuda) else packages.cpu
+    required = packages.gpu if gpus.names and not runs_no_build(gpus.cuda) else packages.cpu
     needed = _names([*required, *packages.named])
     for_gpus = _constraints_for(gpus, needed)
     frameworks = [names for names in _FRAMEWORKS.values() if needed.intersection(names)]
@@ -164,9 +164,9 @@ def _version_in(python: HostPython, names: Sequence[str], packages: Packages) ->
 def _constraints_for(gpus: HostGpus, needed: set[str]) -> list[str]:
     """Chooses among the builds on PyPI, so that a plain mirror of it is enough."""
     constraints = []
-    if gpus.cards and "torch" in needed:
+    if gpus.names and "torch" in needed:
         constraints.append(older_torch(gpus.cuda, gpus.capability))
-    if gpus.cards and needed & {"tensorflow", "jax"}:
+    if gpus.names and needed & {"tensorflow", "jax"}:
         constraints.append(older_cudnn(gpus.capability))
     return list(filter(None, constraints))
 

@@ -36,7 +36,7 @@ class Preparation:
     """The attributes say what the host has, as far as this is known."""
 
     def __init__(self, job: HostJob, log: HostLog) -> None:
-        self.gpus = HostGpus(cards=[])
+        self.gpus = HostGpus(names=[])
         self.python = ""
         self.packages: dict[str, str] = {}
         self._job = job
@@ -87,7 +87,7 @@ class Preparation:
 
     def _installations(self, pythons: list[HostPython]) -> bytes:
         packages = self._job.packages
-        wants_gpu = self.gpus.cards and frameworks_in([*packages.gpu, *packages.named])
+        wants_gpu = self.gpus.names and frameworks_in([*packages.gpu, *packages.named])
         if wants_gpu and runs_no_build(self.gpus.cuda):
             self._log.say_once(
                 f"its driver supports only CUDA {self.gpus.cuda}, so it cannot use its GPU, unless "

@@ -44,7 +44,7 @@ def _gpus() -> dict[str, Any]:
     with suppress(OSError):
         driver = re.search(r"\d+\.\d+[.\d]*", Path("/proc/driver/nvidia/version").read_text())
     return {
-        "cards": [gpu.name for gpu in gpus],
+        "names": [gpu.name for gpu in gpus],
         "capability": min((gpu.capability for gpu in gpus), default=0),
         "cuda": discovery["cuda_of_driver"](),
         "driver": driver[0] if driver else "",

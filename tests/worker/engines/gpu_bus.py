@@ -1,7 +1,7 @@
 """Counts what trainings ask of a GPU, on a stand-in for NVIDIA's driver. Prints a line of JSON for
 each case that the command line names.
 
-The stand-in is in ``tests/cards/standins/tensorflow``. Its function ``standin_counts`` reports
+The stand-in is in ``tests/gpu/standins/tensorflow``. Its function ``standin_counts`` reports
 copies, bytes and kernel launches.
 """
 
@@ -22,7 +22,7 @@ from fluffle.worker.engines.runtime import configure
 from fluffle.worker.training.interface import Job
 from tests.worker.engines.gpu_tasks import DTYPES, Images, Stream, Tokens, plan_of
 
-COUNTERS = ("to_card", "to_card_bytes", "to_host", "to_host_bytes", "on_card", "kernels")
+COUNTERS = ("to_gpu", "to_gpu_bytes", "to_host", "to_host_bytes", "on_gpu", "kernels")
 #: The data set is several times as large as the model.
 LARGE = {"count": 4000, "units": 1000}
 SETTINGS = {"training": {"epochs": 1, "batch_size": 100, "optimizer": "sgd"}}

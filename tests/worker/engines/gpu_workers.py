@@ -2,7 +2,7 @@
 one worker and starts another. Prints the peaks of the GPU as JSON.
 
 The arguments are the broker's URL, a federation and an empty folder. The stand-in counts for all
-processes in the file ``STANDIN_CARD`` (see ``tests/cards/standins/tensorflow/sharing.c``).
+processes in the file ``STANDIN_GPU`` (see ``tests/gpu/standins/tensorflow/sharing.c``).
 """
 
 from __future__ import annotations
@@ -114,9 +114,7 @@ def measure(url: str, federation: str, folder: Path, stack: ExitStack) -> dict[s
     killed.wait()
     start_worker(WORKERS)
     wait_until(lambda: workers_that_trained() == WORKERS + 1)
-    contexts, peak, refused = struct.unpack_from(
-        "3N", Path(os.environ["STANDIN_CARD"]).read_bytes()
-    )
+    contexts, peak, refused = struct.unpack_from("3N", Path(os.environ["STANDIN_GPU"]).read_bytes())
     return {
         "contexts": contexts,
         "peak_mib": peak >> 20,

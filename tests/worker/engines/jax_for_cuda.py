@@ -34,7 +34,7 @@ def lowered(dtype: str, clients: int) -> list[dict[str, Any]]:
             from_host = [a for a in jax.tree.leaves(inputs) if not isinstance(a, jax.Array)]
             facts.append(
                 {
-                    "to_card": sum(np.asarray(array).nbytes for array in from_host),
+                    "to_gpu": sum(np.asarray(array).nbytes for array in from_host),
                     "constants": max(map(len, re.findall(r"dense<[^>]*>", text))),
                     "outside": re.findall(r"callback|stablehlo\.(?:send|recv|infeed)", text),
                 }

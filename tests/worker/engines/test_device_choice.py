@@ -98,31 +98,31 @@ def take(
 
 
 @pytest.mark.nightly
-def test_processes_spread_over_the_cards_and_a_new_one_replaces_one_that_ended(
+def test_processes_spread_over_the_gpus_and_a_new_one_replaces_one_that_ended(
     driver: dict[str, str], stack: ExitStack, tmp_path: Path
 ) -> None:
     taken = [take(stack, tmp_path, driver) for _ in range(3)]
-    assert [card for card, _ in taken] == ["0", "1", "0"]
+    assert [gpu for gpu, _ in taken] == ["0", "1", "0"]
     taken[0][1].close()
     assert take(stack, tmp_path, driver)[0] == "0"
 
 
 @pytest.mark.nightly
-def test_only_cards_that_the_user_has_made_visible_are_taken(
+def test_only_gpus_that_the_user_has_made_visible_are_taken(
     driver: dict[str, str], stack: ExitStack, tmp_path: Path
 ) -> None:
     chosen = driver | {"CUDA_VISIBLE_DEVICES": "5,GPU-8f"}
     assert [take(stack, tmp_path, chosen)[0] for _ in range(2)] == ["5", "GPU-8f"]
-    assert take(stack, tmp_path, driver | {"DRIVER_CARDS": "1"})[0] == "None"
+    assert take(stack, tmp_path, driver | {"DRIVER_GPUS": "1"})[0] == "None"
 
 
-def test_a_process_that_has_taken_a_card_counts_only_this_card(
+def test_a_process_that_has_taken_a_gpu_counts_only_this_gpu(
     driver: dict[str, str], stack: ExitStack, tmp_path: Path
 ) -> None:
-    assert take(stack, tmp_path, driver | {"DRIVER_CARDS": "4"}, ROOM)[0] == "None 8 2"
+    assert take(stack, tmp_path, driver | {"DRIVER_GPUS": "4"}, ROOM)[0] == "None 8 2"
 
 
-def test_processes_spread_over_the_cards_of_amd(
+def test_processes_spread_over_the_gpus_of_amd(
     driver: dict[str, str], stack: ExitStack, tmp_path: Path
 ) -> None:
     """As in PyTorch's build for AMD, a library of the package is linked to the driver."""
@@ -138,7 +138,7 @@ def test_processes_spread_over_the_cards_of_amd(
     assert take(stack, tmp_path, amd | {"HIP_VISIBLE_DEVICES": "3,5"}, ROOM)[0] == "5 4 2"
 
 
-def test_without_a_folder_for_locks_a_process_still_gets_a_card(
+def test_without_a_folder_for_locks_a_process_still_gets_a_gpu(
     driver: dict[str, str], stack: ExitStack, tmp_path: Path
 ) -> None:
     (tmp_path / "file").touch()
@@ -147,7 +147,7 @@ def test_without_a_folder_for_locks_a_process_still_gets_a_card(
 
 @pytest.mark.nightly
 @pytest.mark.tensorflow
-def test_a_card_that_is_not_used_is_named_with_the_remedy(driver: dict[str, str]) -> None:
+def test_a_gpu_that_is_not_used_is_named_with_the_remedy(driver: dict[str, str]) -> None:
     done = subprocess.run([sys.executable, "-c", SAY], env=driver, capture_output=True, text=True)
     warning, device, error = done.stdout.splitlines()
     assert warning.startswith("WARNING This process uses the CPU, not the GPU Toy: this build")
@@ -223,8 +223,8 @@ def test_a_container_without_the_gpu_of_its_host_names_the_line_for_compose(
     assert ("COMPOSE_FILE=compose.yaml:compose.gpu.yaml" in done.stderr) == is_told
 
 
-def test_what_tensorflow_says_about_a_card_is_not_hidden(caplog: pytest.LogCaptureFixture) -> None:
-    too_new = "TensorFlow was not built with CUDA kernel binaries compatible with this card."
+def test_what_tensorflow_says_about_a_gpu_is_not_hidden(caplog: pytest.LogCaptureFixture) -> None:
+    too_new = "TensorFlow was not built with CUDA kernel binaries compatible with this GPU."
     heard = f"""\
 I0000 00:00:17.9 14 port.cc:153] oneDNN custom operations are on.
 W0000 00:00:17.0 14 dlopen_checker.cc:38] Could not load dynamic library 'libtoy.so.12'; dlerror: …
@@ -238,7 +238,7 @@ W0000 00:00:17.6 14 gpu_device.cc:2453] {too_new}
     assert "libtoy.so.12" in tensorflow_log_filter.missing_libraries
 
 
-def test_the_processes_on_a_card_follow_its_memory() -> None:
+def test_the_processes_on_a_gpu_follow_its_memory() -> None:
     on_one = [capacity_of_gpus(fitting) / capacity_of_gpus(1) for fitting in (0, 1, 2, 9, None)]
     assert on_one == [0, 1, 2, 2, 2]
     assert capacity_of_gpus(2, evaluates_here=True) == capacity_of_gpus(1)

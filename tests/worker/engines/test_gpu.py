@@ -285,13 +285,13 @@ def test_on_a_stand_in_at_most_three_models_cross_the_bus() -> None:
     for result in results:
         for counts in (result["update"], result["evaluation"]):
             assert counts["kernels"] > 0
-            assert counts["to_card_bytes"] + counts["to_host_bytes"] <= 3 * result["model"], result
+            assert counts["to_gpu_bytes"] + counts["to_host_bytes"] <= 3 * result["model"], result
 
 
 @pytest.mark.nightly
 @pytest.mark.skipif(not STANDIN, reason="make test-bus runs this test")
 @pytest.mark.timeout(900)
-def test_on_a_stand_in_ten_workers_fit_on_one_card(
+def test_on_a_stand_in_ten_workers_fit_on_one_gpu(
     rabbitmq: Node, federation: str, tmp_path: Path
 ) -> None:
     script = ["-m", "tests.worker.engines.gpu_workers", rabbitmq.url, federation, str(tmp_path)]
@@ -299,8 +299,8 @@ def test_on_a_stand_in_ten_workers_fit_on_one_card(
     done = subprocess.run(command, cwd=Path(__file__).parents[3], capture_output=True, text=True)
     assert done.returncode == 0, done.stderr[-2000:]
     print(done.stdout)
-    card = json.loads(done.stdout)
-    assert card["contexts"] <= 12  # ten workers, the evaluator, and one trial of XLA
-    assert card["refused_allocations"] == 0
-    assert 1 < card["with_examples"] < 10
-    assert card["new_worker_has_examples"]
+    gpu = json.loads(done.stdout)
+    assert gpu["contexts"] <= 12  # ten workers, the evaluator, and one trial of XLA
+    assert gpu["refused_allocations"] == 0
+    assert 1 < gpu["with_examples"] < 10
+    assert gpu["new_worker_has_examples"]

@@ -107,7 +107,7 @@ def test_equal_clients_of_a_small_model_train_together_by_default(
 
 
 @pytest.mark.nightly
-def test_programs_for_cuda_keep_the_examples_on_the_card() -> None:
+def test_programs_for_cuda_keep_the_examples_on_the_gpu() -> None:
     command = [sys.executable, "-m", "tests.worker.engines.jax_for_cuda"]
     environment = os.environ | {"XLA_FLAGS": quick_flags()}
     said = subprocess.run(command, cwd=ROOT, env=environment, stdout=subprocess.PIPE, check=True)

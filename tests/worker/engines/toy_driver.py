@@ -10,7 +10,7 @@ DRIVER = r"""
 #include <stdio.h>
 #include <stdlib.h>
 int cuInit(unsigned flags) { return atoi(getenv("DRIVER_ERROR")); }
-int cuDeviceGetCount(int *count) { *count = atoi(getenv("DRIVER_CARDS")); return 0; }
+int cuDeviceGetCount(int *count) { *count = atoi(getenv("DRIVER_GPUS")); return 0; }
 int cuDeviceGet(int *device, int number) { *device = number; return 0; }
 int cuDeviceGetName(char *name, int size, int device) { snprintf(name, size, "Toy"); return 0; }
 int cuDeviceGetPCIBusId(char *id, int size, int at) { snprintf(id, size, "%d", at); return 0; }
@@ -35,5 +35,5 @@ def with_driver(folder: Path) -> dict[str, str]:
     command = ["cc", "-shared", "-fPIC", "-x", "c", "-", "-o", folder / "libcuda.so.1"]
     subprocess.run(command, input=DRIVER, text=True, check=True)
     inherited = {k: v for k, v in os.environ.items() if k != "CUDA_VISIBLE_DEVICES"}
-    answers = {"DRIVER_CARDS": "2", "DRIVER_ERROR": "0", "DRIVER_CUDA": "13000"}
+    answers = {"DRIVER_GPUS": "2", "DRIVER_ERROR": "0", "DRIVER_CUDA": "13000"}
     return inherited | answers | {"LD_LIBRARY_PATH": str(folder)}

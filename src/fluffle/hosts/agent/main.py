@@ -109,4 +109,4 @@ def _prepare(job: Json, root: str) -> Tuple[str, Json, int]:
     python, choice = environments.environment_for(choices, root, paths)
     installed = programs.probe(python, fluffle, "python") or {"packages": {}}
     report("installed", choice=choices.index(choice), packages=installed["packages"])
-    return python, paths, len(gpus["cards"])
+    return python, paths, len(gpus["names"])

@@ -1,4 +1,4 @@
-// Describes one card, which resembles an A100 with 16 GB, as NVIDIA's driver and runtime would.
+// Describes one GPU, which resembles an A100 with 16 GB, as NVIDIA's driver and runtime would.
 #include <stdio.h>
 #include <string.h>
 
@@ -70,8 +70,8 @@ int cuDeviceGetAttribute(int *value, int attribute) {
 }
 SAME(cudaDeviceGetAttribute, cuDeviceGetAttribute)
 
-int cudaGetDeviceProperties(struct cudaDeviceProp *card) {
-  *card = (struct cudaDeviceProp){
+int cudaGetDeviceProperties(struct cudaDeviceProp *gpu) {
+  *gpu = (struct cudaDeviceProp){
       .totalGlobalMem = MEMORY,
       .sharedMemPerBlock = SHARED_PER_BLOCK,
       .regsPerBlock = ATTRIBUTES[cudaDevAttrMaxRegistersPerBlock],
@@ -87,10 +87,10 @@ int cudaGetDeviceProperties(struct cudaDeviceProp *card) {
       .sharedMemPerMultiprocessor = ATTRIBUTES[cudaDevAttrMaxSharedMemoryPerMultiprocessor],
       .regsPerMultiprocessor = ATTRIBUTES[cudaDevAttrMaxRegistersPerMultiprocessor],
   };
-  strcpy(card->name, NAME);
+  strcpy(gpu->name, NAME);
   for (int axis = 0; axis < 3; axis++) {
-    card->maxThreadsDim[axis] = ATTRIBUTES[cudaDevAttrMaxBlockDimX + axis];
-    card->maxGridSize[axis] = ATTRIBUTES[cudaDevAttrMaxGridDimX + axis];
+    gpu->maxThreadsDim[axis] = ATTRIBUTES[cudaDevAttrMaxBlockDimX + axis];
+    gpu->maxGridSize[axis] = ATTRIBUTES[cudaDevAttrMaxGridDimX + axis];
   }
   return SUCCESS;
 }

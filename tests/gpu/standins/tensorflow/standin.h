@@ -1,6 +1,6 @@
-// A stand-in for NVIDIA's driver and libraries. The card's memory is the host's, copies are real,
+// A stand-in for NVIDIA's driver and libraries. The GPU's memory is the host's, copies are real,
 // and kernels compute nothing. TensorFlow's placer and executors run unchanged, so the counters show
-// what a real card would be asked to copy and to launch.
+// what a real GPU would be asked to copy and to launch.
 //
 // A function declares only its first parameters, up to the last one that it uses.
 #include <stdlib.h>
@@ -11,10 +11,10 @@ enum { SUCCESS = 0, OUT_OF_MEMORY = 2 };
 #define MEMORY ((size_t)16000 << 20)
 
 // `standin_counts` reports them in this order.
-enum Counter { TO_CARD, TO_CARD_BYTES, TO_HOST, TO_HOST_BYTES, ON_CARD, KERNELS, COUNTERS };
+enum Counter { TO_GPU, TO_GPU_BYTES, TO_HOST, TO_HOST_BYTES, ON_GPU, KERNELS, COUNTERS };
 void standin_add(enum Counter counter, long amount);
 
-// Takes memory of the card that all processes share. A process's first call also makes its context.
+// Takes memory of the GPU that all processes share. A process's first call also makes its context.
 int standin_allocate(size_t bytes);
 size_t standin_used(void);
 

@@ -1,4 +1,4 @@
-// Gives out the card's memory, and copies to it and from it.
+// Gives out the GPU's memory, and copies to it and from it.
 #include <string.h>
 #include <sys/mman.h>
 
@@ -6,7 +6,7 @@
 
 enum { PAGE = 4096, GRANULE = 2 << 20, LARGEST_CLEANED = 8 << 20, LARGEST_COPIED = 64 << 20 };
 
-// The host gives pages only when they are touched, so it need not have the card's memory.
+// The host gives pages only when they are touched, so it need not have the GPU's memory.
 static void *reserve(size_t bytes) {
   int flags = MAP_PRIVATE | MAP_ANONYMOUS | MAP_NORESERVE;
   return mmap(NULL, bytes + PAGE, PROT_READ | PROT_WRITE, flags, -1, 0);
@@ -48,8 +48,8 @@ int cuMemAddressReserve(size_t *address, size_t bytes) {
 
 // No kernel reads a data set, and ten copies of it would fill the host's memory.
 int cuMemcpyHtoD_v2(void *target, void *source, size_t bytes) {
-  standin_add(TO_CARD, 1);
-  standin_add(TO_CARD_BYTES, bytes);
+  standin_add(TO_GPU, 1);
+  standin_add(TO_GPU_BYTES, bytes);
   if (bytes <= LARGEST_COPIED) memmove(target, source, bytes);
   return SUCCESS;
 }
@@ -69,7 +69,7 @@ int cuMemcpyDtoH_v2(float *target, void *source, size_t bytes) {
 SAME(cuMemcpyDtoHAsync_v2, cuMemcpyDtoH_v2)
 
 int cuMemcpyDtoD_v2(void *target, void *source, size_t bytes) {
-  standin_add(ON_CARD, 1);
+  standin_add(ON_GPU, 1);
   memmove(target, source, bytes);
   return SUCCESS;
 }

@@ -10,8 +10,8 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
-from standin.card import library
 from standin.devices import DEVICES
+from standin.gpu import library
 from standin.operations import add_missing_operations
 
 

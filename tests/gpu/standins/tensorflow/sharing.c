@@ -1,4 +1,4 @@
-// Keeps the contexts and the memory of all processes on the card, in the file that STANDIN_CARD
+// Keeps the contexts and the memory of all processes on the GPU, in the file that STANDIN_GPU
 // names. Each process locks its own row, so a row counts only as long as its process lives.
 #include <fcntl.h>
 #include <pthread.h>
@@ -10,25 +10,25 @@
 #include "standin.h"
 
 enum { ROWS = 256 };
-// An assumption. On a real card, it depends on the model, the driver and the loaded kernels.
+// An assumption. On a real GPU, it depends on the model, the driver and the loaded kernels.
 #define CONTEXT_BYTES ((size_t)400 << 20)
 
 static struct {
   size_t most_contexts, most_bytes, refused;
   size_t bytes[ROWS];
-} *card;
+} *gpu;
 static int file, own_row = -1;
 static pthread_mutex_t threads = PTHREAD_MUTEX_INITIALIZER;
 
 static void lock(void) {
   pthread_mutex_lock(&threads);
-  if (!card) {
-    file = open(getenv("STANDIN_CARD"), O_RDWR | O_CREAT | O_CLOEXEC, 0600);
-    if (file < 0 || ftruncate(file, sizeof *card)) {
-      perror("STANDIN_CARD");
+  if (!gpu) {
+    file = open(getenv("STANDIN_GPU"), O_RDWR | O_CREAT | O_CLOEXEC, 0600);
+    if (file < 0 || ftruncate(file, sizeof *gpu)) {
+      perror("STANDIN_GPU");
       abort();
     }
-    card = mmap(NULL, sizeof *card, PROT_READ | PROT_WRITE, MAP_SHARED, file, 0);
+    gpu = mmap(NULL, sizeof *gpu, PROT_READ | PROT_WRITE, MAP_SHARED, file, 0);
   }
   flock(file, LOCK_EX);
 }
@@ -48,8 +48,8 @@ static size_t used(size_t *contexts) {
     struct flock other = lock_of(row);
     fcntl(file, F_GETLK, &other);
     if (row != own_row && other.l_type == F_UNLCK) continue;
-    bytes += card->bytes[row];
-    *contexts += card->bytes[row] > 0;
+    bytes += gpu->bytes[row];
+    *contexts += gpu->bytes[row] > 0;
   }
   return bytes;
 }
@@ -58,7 +58,7 @@ static void take_row(void) {
   for (own_row = 0; own_row < ROWS; own_row++) {
     struct flock own = lock_of(own_row);
     if (fcntl(file, F_SETLK, &own)) continue;
-    card->bytes[own_row] = 0;
+    gpu->bytes[own_row] = 0;
     return;
   }
   abort();
@@ -67,16 +67,16 @@ static void take_row(void) {
 int standin_allocate(size_t bytes) {
   lock();
   if (own_row < 0) take_row();
-  int is_new = !card->bytes[own_row];
+  int is_new = !gpu->bytes[own_row];
   if (is_new) bytes += CONTEXT_BYTES;
   size_t contexts, after = used(&contexts) + bytes;
   if (after > MEMORY) {
-    card->refused++;
+    gpu->refused++;
   } else {
-    card->bytes[own_row] += bytes;
-    if (after > card->most_bytes) card->most_bytes = after;
+    gpu->bytes[own_row] += bytes;
+    if (after > gpu->most_bytes) gpu->most_bytes = after;
     contexts += is_new;
-    if (contexts > card->most_contexts) card->most_contexts = contexts;
+    if (contexts > gpu->most_contexts) gpu->most_contexts = contexts;
   }
   unlock();
   return after > MEMORY ? OUT_OF_MEMORY : SUCCESS;

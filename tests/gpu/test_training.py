@@ -101,7 +101,7 @@ def test_the_copies_of_a_turn_do_not_grow_with_the_layers() -> None:
     assert waits(20) == waits(1)
 
 
-def test_weights_of_any_size_and_layout_return_from_the_card_unchanged() -> None:
+def test_weights_of_any_size_and_layout_return_from_the_gpu_unchanged() -> None:
     model = cnn().to(memory_format=torch.channels_last)
     model.register_buffer("large", torch.rand(5_000_000))
     model.register_buffer("empty", torch.ones(0, 2))
@@ -149,7 +149,7 @@ def test_an_evaluation_that_fails_after_the_trial_gets_the_remedy() -> None:
         trainer.evaluate(trainer.initial())
 
 
-def test_another_mistake_is_not_blamed_on_the_card() -> None:
+def test_another_mistake_is_not_blamed_on_the_gpu() -> None:
     with pytest.raises(fl.UserError) as raised:
         trainer_for(linear, preprocess=lambda x: x[..., 1:])
     assert "CUDA_VISIBLE_DEVICES" not in str(raised.value)
@@ -235,7 +235,7 @@ def test_the_tensors_of_a_partial_and_of_a_metric_are_moved() -> None:
     assert WEIGHTED.weight.is_cpu
 
 
-def test_a_metric_object_counts_on_the_card_and_a_function_of_all_gets_the_host() -> None:
+def test_a_metric_object_counts_on_the_gpu_and_a_function_of_all_gets_the_host() -> None:
     rows = fl.over_all(lambda outputs, y: len(outputs.numpy()) + len(y.numpy()), "rows")
     trainer = trainer_for(
         linear, metrics=[Accuracy("multiclass", num_classes=4), "accuracy", rows, "auc"]
@@ -265,7 +265,7 @@ def test_a_lightning_module_and_its_metric_know_their_device() -> None:
     assert_equals_a_loop_on_the_cpu(trainer_for(Classifier), plain_loss)
 
 
-def test_a_lazy_model_may_have_a_constant_on_the_card() -> None:
+def test_a_lazy_model_may_have_a_constant_on_the_gpu() -> None:
     mean = torch.arange(6.0, device=device())
     trainer = trainer_for(lazy, preprocess=lambda x: x - mean)
     assert_equals_a_loop_on_the_cpu(trainer, lambda m, x, y: plain_loss(m, x - mean.cpu(), y))

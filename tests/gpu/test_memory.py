@@ -96,7 +96,7 @@ def test_too_little_memory_in_a_training_names_the_remedy(
         trainer.train(trainer.initial(), Job("0", 1))
 
 
-def test_the_processes_follow_the_memory_of_the_card(
+def test_the_processes_follow_the_memory_of_the_gpu(
     held: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if not torch.cuda.is_available():

@@ -1,4 +1,4 @@
-"""Loads what was compiled from ``card.cpp``, and reads its counters."""
+"""Loads what was compiled from ``gpu.cpp``, and reads its counters."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from functools import cache
 
 @cache
 def library() -> ctypes.CDLL:
-    card = ctypes.CDLL(os.environ["STANDIN_LIBRARY"])
-    card.standin_waits.restype = card.standin_held.restype = ctypes.c_long
-    card.standin_limit.argtypes = [ctypes.c_long]
-    card.standin_generator.argtypes = [ctypes.c_void_p]
-    return card
+    gpu = ctypes.CDLL(os.environ["STANDIN_LIBRARY"])
+    gpu.standin_waits.restype = gpu.standin_held.restype = ctypes.c_long
+    gpu.standin_limit.argtypes = [ctypes.c_long]
+    gpu.standin_generator.argtypes = [ctypes.c_void_p]
+    return gpu
 
 
 @dataclass

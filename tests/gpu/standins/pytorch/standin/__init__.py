@@ -7,9 +7,9 @@ the stand-in refuses operations across devices, a generator of the CPU, and on M
 
 It shows nothing about speed, rounding, cuDNN, fused attention, kernels that are not deterministic,
 or operations that MPS lacks. It has no sparse tensors, streams or ``torch.Generator("cuda")``.
-``scripts/test-cards`` builds and starts it.
+``scripts/test-gpu`` builds and starts it.
 """
 
-from standin.card import counted, held, limit_memory
+from standin.gpu import counted, held, limit_memory
 
 __all__ = ["counted", "held", "limit_memory"]

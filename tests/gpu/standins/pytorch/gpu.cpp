@@ -1,6 +1,6 @@
 // Gives a CPU build of PyTorch the device "cuda" or "mps". See standin/__init__.py.
 //
-// A tensor on the card has the card's device and dispatch keys, and lies in ordinary memory. For one
+// A tensor on the GPU has the GPU's device and dispatch keys, and lies in ordinary memory. For one
 // operation its labels are changed to "cpu", the CPU's kernel runs, and the labels are changed back.
 #include <ATen/CPUGeneratorImpl.h>
 #include <ATen/core/dispatch/Dispatcher.h>
@@ -18,13 +18,13 @@ using c10::Device, c10::DeviceType, c10::IValue, at::Tensor;
 using Names = std::set<std::string>;
 
 DeviceType kind = DeviceType::CUDA;
-// How often the host has waited for the card.
+// How often the host has waited for the GPU.
 std::atomic<long> waits;
-// The bytes on the card, and the most that it takes. 0: no limit.
+// The bytes on the GPU, and the most that it takes. 0: no limit.
 std::atomic<long> held, limit;
 std::recursive_mutex one_at_a_time;
 
-Device card() { return Device(kind, 0); }
+Device gpu() { return Device(kind, 0); }
 
 at::Generator& generator() {
   static auto* only = new at::Generator(at::detail::createCPUGenerator(1));
@@ -48,7 +48,7 @@ void count_memory(c10::StorageImpl& storage) {
   if (data.get_deleter() == release) return;
   void* start = data.get();
   auto* block = new Block{std::move(data), static_cast<long>(storage.nbytes())};
-  data = c10::DataPtr(start, block, release, card());
+  data = c10::DataPtr(start, block, release, gpu());
   held += block->bytes;
 }
 
@@ -80,14 +80,14 @@ void add_tensors(const IValue& value, std::vector<Tensor>& found) {
 
 long bytes_of(const Tensor& tensor) { return tensor.numel() * tensor.element_size(); }
 
-// Refuses what a card refuses, and counts the waits.
+// Refuses what a GPU refuses, and counts the waits.
 void check(const std::string& name, const std::vector<Tensor>& tensors, c10::ArrayRef<IValue> given,
            bool changes_first) {
   if (name == "copy_" && tensors[0].is_cpu() != tensors[1].is_cpu()) {
-    const Tensor& on_the_card = tensors[0].is_cpu() ? tensors[1] : tensors[0];
+    const Tensor& on_the_gpu = tensors[0].is_cpu() ? tensors[1] : tensors[0];
     // Without non_blocking, PyTorch waits for the stream after each copy, in both directions.
     bool non_blocking = given[2].toBool();
-    if (on_the_card.numel() && !non_blocking) ++waits;
+    if (on_the_gpu.numel() && !non_blocking) ++waits;
     return;
   }
   for (size_t i = 0; i < tensors.size(); ++i) {
@@ -97,8 +97,8 @@ void check(const std::string& name, const std::vector<Tensor>& tensors, c10::Arr
     if (is_mask && !one.is_cpu()) ++waits;
     if (!one.is_cpu() || (one.dim() == 0 && !(i == 0 && changes_first))) continue;
     TORCH_CHECK(is_index, "Expected all tensors to be on the same device, but found at least two "
-                "devices, ", card(), " and cpu! (", name, ")");
-    ++waits;  // the index is copied to the card
+                "devices, ", gpu(), " and cpu! (", name, ")");
+    ++waits;  // the index is copied to the GPU
   }
   if (WAITING.count(name)) ++waits;
 }
@@ -110,7 +110,7 @@ void swap_generators() {
   generator().set_state(state);
 }
 
-void on_card(const c10::OperatorHandle& op, torch::jit::Stack* stack) {
+void on_gpu(const c10::OperatorHandle& op, torch::jit::Stack* stack) {
   const auto& schema = op.schema();
   std::string name = schema.name().substr(schema.name().find("::") + 2);
   size_t first = stack->size() - schema.arguments().size();
@@ -140,7 +140,7 @@ void on_card(const c10::OperatorHandle& op, torch::jit::Stack* stack) {
   if (draws) swap_generators();
   auto undo = [&] {
     if (draws) swap_generators();
-    for (const Tensor& one : relabelled) label(one, card());
+    for (const Tensor& one : relabelled) label(one, gpu());
   };
   try {
     op.callBoxed(stack);
@@ -156,7 +156,7 @@ void on_card(const c10::OperatorHandle& op, torch::jit::Stack* stack) {
     TORCH_CHECK_TYPE(kind != DeviceType::MPS || one.scalar_type() != at::kDouble,
                      "Cannot convert a MPS Tensor to float64 dtype as the MPS framework doesn't "
                      "support float64. Please use float32 instead.");
-    label(one, card());
+    label(one, gpu());
     TORCH_CHECK_WITH(OutOfMemoryError, is_view || !limit || held <= limit,
                      "CUDA out of memory. Tried to allocate ", bytes_of(one),
                      " bytes. GPU 0 has a total capacity of ", limit.load(), " bytes.");
@@ -167,9 +167,9 @@ void on_card(const c10::OperatorHandle& op, torch::jit::Stack* stack) {
 
 template <DeviceType Kind>
 struct Guard : c10::impl::NoOpDeviceGuardImpl<Kind> {
-  static c10::Stream stream() { return c10::Stream(c10::Stream::DEFAULT, card()); }
-  Device exchangeDevice(Device) const override { return card(); }
-  Device getDevice() const override { return card(); }
+  static c10::Stream stream() { return c10::Stream(c10::Stream::DEFAULT, gpu()); }
+  Device exchangeDevice(Device) const override { return gpu(); }
+  Device getDevice() const override { return gpu(); }
   c10::Stream getStream(Device) const noexcept override { return stream(); }
   c10::Stream getDefaultStream(Device) const override { return stream(); }
   c10::Stream exchangeStream(c10::Stream) const noexcept override { return stream(); }
@@ -212,9 +212,9 @@ extern "C" void standin_start(int is_mps) {
     c10::impl::DeviceGuardImplRegistrar(kind, new Guard<DeviceType::CUDA>);
   }
   auto key = is_mps ? c10::DispatchKey::MPS : c10::DispatchKey::CUDA;
-  auto kernel = [] { return torch::CppFunction::makeFromBoxedFunction<on_card>(); };
+  auto kernel = [] { return torch::CppFunction::makeFromBoxedFunction<on_gpu>(); };
   (new torch::Library(torch::Library::IMPL, "_", key, __FILE__, __LINE__))->fallback(kernel());
-  // Otherwise PyTorch would take these operations apart, though a card has one kernel for each.
+  // Otherwise PyTorch would take these operations apart, though a GPU has one kernel for each.
   auto* aten = new torch::Library(torch::Library::IMPL, "aten", key, __FILE__, __LINE__);
   auto& dispatcher = c10::Dispatcher::singleton();
   for (const auto& name : dispatcher.getAllOpNames()) {

@@ -7,11 +7,11 @@ from functools import cache
 from types import ModuleType, SimpleNamespace
 from typing import Any
 
-from standin.card import held, library
+from standin.gpu import held, library
 
 
 @cache  # NVIDIA's driver reads the variable only once
-def _visible_cards() -> int:
+def _visible_gpus() -> int:
     return int(os.environ.get("CUDA_VISIBLE_DEVICES") not in ("", "-1"))
 
 
@@ -28,7 +28,7 @@ def _as_cuda(torch: ModuleType, generator: Any) -> None:
         cuda._lazy_init()
         return properties
 
-    torch._C._cuda_getDeviceCount = cuda.device_count = _visible_cards
+    torch._C._cuda_getDeviceCount = cuda.device_count = _visible_gpus
     torch._C._cuda_init = initialise
     torch._C._cuda_getDevice = lambda: 0
     torch._C._cuda_getCurrentRawStream = lambda device: 0

@@ -30,7 +30,7 @@ from fluffle.worker.engines.gpu_faults import UnusableGpu
 from fluffle.worker.engines.registry import make_slot_trainer
 from fluffle.worker.services.worker import WorkerService
 from fluffle.worker.training.interface import Job
-from tests.cards.failing_operations import failing
+from tests.gpu.failing_operations import failing
 from tests.worker.engines.torch_tasks import cnn, pictures, trainer_of
 from tests.worker.engines.toy_driver import with_driver
 from tests.worker.sharing import shared
@@ -43,7 +43,7 @@ START = """
 import torch
 from fluffle.worker.engines.device_choice import say_device
 from fluffle.worker.engines.registry import TORCH
-from tests.cards.failing_operations import failing
+from tests.gpu.failing_operations import failing
 torch.version.cuda = "13.0"
 torch.cuda.get_arch_list = lambda: ["sm_75", "sm_90", "sm_120", "compute_120"]
 with failing("_softmax", "CUDA error: no kernel image is available"):
@@ -89,7 +89,7 @@ def worker(broker: EmbeddedBroker, name: str) -> WorkerService:
     ],
     ids=["cuDNN", "memory"],
 )
-def test_a_bad_card_that_comes_first_costs_no_client(
+def test_a_bad_gpu_that_comes_first_costs_no_client(
     fault: Any, cause: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     broker = EmbeddedBroker()
@@ -110,7 +110,7 @@ def test_a_bad_card_that_comes_first_costs_no_client(
 
 
 @pytest.mark.parametrize("ruins_context", [False, True])
-def test_an_error_of_the_task_is_not_the_cards(ruins_context: bool) -> None:
+def test_an_error_of_the_task_is_not_blamed_on_the_gpu(ruins_context: bool) -> None:
     def loss(outputs: torch.Tensor, y: torch.Tensor) -> torch.Tensor:
         if ruins_context:
             stack.enter_context(failing("_softmax", "CUDA error: device-side assert triggered"))
@@ -135,10 +135,10 @@ def test_an_error_of_the_task_ends_the_run(tmp_path: Path) -> None:
     assert "tensors on the GPU" in Ledger(tmp_path).query("SELECT reason FROM failures")[0][0]
 
 
-@pytest.mark.parametrize("card", [nullcontext, without_cudnn])
+@pytest.mark.parametrize("gpu", [nullcontext, without_cudnn])
 @pytest.mark.parametrize("asks", [None, "control-variate-II"])
-def test_a_card_that_can_train_this_task_is_ready(card: Any, asks: Any) -> None:
-    with card():
+def test_a_gpu_that_can_train_this_task_is_ready(gpu: Any, asks: Any) -> None:
+    with gpu():
         assert check_gpu(Plan.of(experiment_of(dense), "delta", asks))
 
 
@@ -152,7 +152,7 @@ def test_the_step_changes_no_result() -> None:
     assert all(np.array_equal(expected[name], found[name]) for name in expected)
 
 
-def test_the_check_before_a_run_names_the_card() -> None:
+def test_the_check_before_a_run_names_the_gpu() -> None:
     with without_cudnn(), pytest.raises(UnusableGpu, match="nvidia-smi"):
         trainer_of(fl.torch_task(cnn, pictures(8), pictures(8)))
 
@@ -164,7 +164,7 @@ def test_the_check_before_a_run_names_the_card() -> None:
         ("130", "capability 13.0, but this build of PyTorch ends at 12.0", "an older GPU"),
     ],
 )
-def test_an_unsupported_card_is_named_at_the_start(
+def test_an_unsupported_gpu_is_named_at_the_start(
     capability: str, cause: str, remedy: str, tmp_path: Path
 ) -> None:
     environment = with_driver(tmp_path) | {"DRIVER_CAPABILITY": capability}

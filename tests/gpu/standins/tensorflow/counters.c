@@ -1,4 +1,4 @@
-// Counts what TensorFlow asks of the card.
+// Counts what TensorFlow asks of the GPU.
 #include <string.h>
 
 #include "standin.h"
