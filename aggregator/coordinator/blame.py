@@ -4,7 +4,8 @@ rules.
 Work that fails goes to the other workers. Only if one of them succeeds is the first one blamed. It
 then backs off for a while, and its next success clears it.
 
-Work that kills its worker's process gets only a few tries. A lost connection is no such crash.
+Work that kills its worker's process gets only a few tries. A lost connection, machine or pod
+is no such crash. A worker whose GPU has stopped counts as killed, and starts afresh.
 """
 
 from __future__ import annotations

@@ -3,6 +3,13 @@
 The idea for updates is from Mitchell, Ballé, Charles, Konečný: Optimizing the
 Communication-Accuracy Trade-off in Federated Learning with Rate-Distortion Theory, arXiv
 2201.02664: round at random to equal steps, and leave the rest to a lossless code.
+
+Running statistics, a strategy's own arrays and small tensors travel exactly. A client's clipping
+and noise come before the rounding. With secure aggregation, or with a step ``cast`` or
+``quantise``, ``transfer.bits`` changes only the downloads.
+
+Simulated clients train from the same rounded weights as sites. The sizes of their transfers, and
+with them the order of events, can depend on the release of the package ``zstandard``.
 """
 
 from __future__ import annotations
