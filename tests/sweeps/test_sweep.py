@@ -156,7 +156,7 @@ def test_a_table_names_runs_whose_own_code_has_read_other_data(
     Path("seed").write_text("1")
     sweep(toy, {"quorum": [2]}, versions=1)
     Path("seed").write_text("2")
-    sweep(toy, {"quorum": [2]}, seeds=3, versions=1)
+    sweep(toy, {"quorum": [2]}, seeds=3, versions=1, accept_changes=True)
     told = [line for line in said if "got different examples from dataset()" in line]
     assert ["seed=44" in line for line in told] == ([] if seed == "seed" else [True])
 
