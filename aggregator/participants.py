@@ -47,8 +47,8 @@ from fluffle.schemas.wire.headers import (
     RESUMED_FROM,
     TRAINED_ON,
 )
+from fluffle.schemas.wire.pause_header import PauseReport
 from fluffle.schemas.wire.protocol import RELEASE
-from fluffle.schemas.wire.stall_header import StallReport
 from fluffle.schemas.wire.transfer_progress import TransferProgress
 from fluffle.schemas.wire.verdict_headers import (
     answered_header,
@@ -244,7 +244,7 @@ class Participants(Observer):
         now = self._clock()
         match event.kind:
             case "training":
-                return coordinator.on_report(client, now, StallReport.of(envelope.headers))
+                return coordinator.on_report(client, now, PauseReport.of(envelope.headers))
             case "joined":
                 return coordinator.on_joined(client, now)
             case "left":

@@ -51,7 +51,7 @@ With ``transfer.bits = "auto"``, a download may consist of several differences (
 
 **Turns.** Parts go to a stream of their own, and the notice goes to the work queue. The slot that
 takes the notice reads the parts from the stream. If the stream has deleted them, the slot acks the
-notice, and the turn becomes overdue. Because a whole turn is never deleted in this way, only turns
+notice, and the turn times out. Because a whole turn is never deleted in this way, only turns
 above the broker's limit are sent in parts.
 
 Parts have no hash, because AMQP channels preserve bytes and their order. Names, places and

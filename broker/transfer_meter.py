@@ -9,7 +9,7 @@ from fluffle.schemas.wire.transfer_progress import TransferProgress
 
 #: The speed is that of this many last parts, so that it recovers after an outage.
 _RECENT = 16
-#: Without a part for this time, in seconds, a transfer stands still.
+#: Without a part for this time, in seconds, a transfer has stalled.
 _STALLED_S = 60.0
 
 

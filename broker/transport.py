@@ -341,7 +341,7 @@ class WorkerPort(Protocol):
 
     def progress(self) -> TransferProgress | None:
         """Returns how far the present upload or download is; None if there is none, or if a
-        download stands still.
+        download stalls.
         """
 
     def newest_model(self) -> Envelope | None:

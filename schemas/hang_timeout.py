@@ -5,7 +5,7 @@ pause. A pause may be ``FACTOR`` times as long as the longest one in the last tr
 holds for trainings of seconds and of hours.
 
 After this time, the coordinator stops waiting, a worker or site warns in its log, and a display
-says why the run stands still. They differ in the shortest timeout, because a needless warning costs
+says why the run has stalled. They differ in the shortest timeout, because a needless warning costs
 less than a needless end of a wait. All times are in seconds.
 """
 

@@ -7,7 +7,7 @@ bytes in every repetition of the run. These bytes depend on which client trains 
 client that drops out is not replaced, and its turn is issued again.
 
 With ``privacy.sampling``, a secret decides for each client whether it is in the cohort. Dropouts
-are not replaced. The version is made when every turn was answered, has failed or is overdue.
+are not replaced. The version is made when every turn was answered, has failed or has timed out.
 """
 
 from __future__ import annotations
@@ -90,9 +90,9 @@ class CohortTurns(Turns):
             return self.close(update_id)
         return super().fail(update_id)
 
-    def overdue(self, now: float, is_awaited: Callable[[str], bool]) -> list[Assignment]:
+    def time_out(self, now: float, is_awaited: Callable[[str], bool]) -> list[Assignment]:
         """A deterministic cohort will repeat the turns of its dropouts."""
-        dropped = super().overdue(now, is_awaited)
+        dropped = super().time_out(now, is_awaited)
         if self._experiment.aggregation.deterministic:
             self._to_repeat += [turn for turn in dropped if turn.kind == "train"]
         return dropped
@@ -116,11 +116,13 @@ class CohortTurns(Turns):
         if self._sampling_key is not None:
             return self._issue_sampled(self._sampling_key, version, now)
         wanted = self._concurrency
-        hung = self.roster.among("hung")
+        quarantined = self.roster.among("quarantined")
         finished = self.roster.among("finished")
         issued = []
         if self.next == self._first_turn:
-            taken: Collection[str] = () if self._experiment.aggregation.deterministic else hung
+            taken: Collection[str] = (
+                () if self._experiment.aggregation.deterministic else quarantined
+            )
             # A restart must choose the same cohort, also if a client has finished in it.
             if finished_before := finished.keys() - self._in_buffer:
                 taken = finished_before.union(taken)
@@ -132,7 +134,8 @@ class CohortTurns(Turns):
         self._to_repeat.clear()
         able = self._able() + self._finished_in_buffer()
         while len(self._in_buffer) + len(self.open) < min(wanted, able):
-            chosen = self._choose(version, now, self._cohort, hung, finished) or self._absent(now)
+            chosen = self._choose(version, now, self._cohort, quarantined, finished)
+            chosen = chosen or self._absent(now)
             if not chosen:
                 self._lacks_client = True
                 break

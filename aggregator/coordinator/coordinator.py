@@ -24,7 +24,7 @@ Turns::
     issued ──update added, or rejected for its time──> closed, and another turn is issued
     issued ──training failed, or update rejected for its contents──> closed; the client is left out
              until the next version, and another client gets a turn
-    issued ──overdue──> dropout, and another turn is issued. A late update may still count
+    issued ──timeout──> dropout, and another turn is issued. A late update may still count
                         (in cohort mode only while its version is current). A late failure ends
                         the client's open turn
     issued ──lost, slow while a worker is idle, or failed while other workers have not tried──>
@@ -34,8 +34,8 @@ Turns::
 A published version tells workers which base versions are too old (``participation.stop_stale``).
 Workers stop trainings that began from a base version that is too old. In concurrent mode, workers
 repeat a stopped turn with the newest model. In cohort mode, workers do not repeat a stopped turn.
-For the coordinator, a stopped turn stays open until it is answered or overdue, or until its cohort
-ends.
+For the coordinator, a stopped turn stays open until it is answered or times out, or until its
+cohort ends.
 
 Every update gets exactly one of the effects Hold, Duplicate and Reject. The next MakeVersion or
 SaveBuffer stores all held updates. ``Finish`` stores the remaining updates as unused. Only
@@ -88,7 +88,7 @@ from fluffle.schemas import (
     Tensors,
 )
 from fluffle.schemas.messages import FromWorker
-from fluffle.schemas.wire.stall_header import StallReport
+from fluffle.schemas.wire.pause_header import PauseReport
 from fluffle.schemas.wire.worker_news import WorkerNews, worker_key
 
 
@@ -336,9 +336,9 @@ class Coordinator:
         self._dispatcher.crashed(turn, event, memory, now)
         return self._advance_after([], now)
 
-    def on_report(self, client: str, now: float, stall_report: StallReport | None) -> list[Effect]:
-        """Handle a client's report that it is at work. stall_report: None if it does not tell."""
-        self.liveness.reports(client, self.published, now, stall_report)
+    def on_report(self, client: str, now: float, pause_report: PauseReport | None) -> list[Effect]:
+        """Handle a client's report that it is at work. pause_report: None if it does not tell."""
+        self.liveness.reports(client, self.published, now, pause_report)
         return self._advance_after([], now)
 
     def on_joined(self, site: str, now: float) -> list[Effect]:
@@ -372,7 +372,7 @@ class Coordinator:
         if self.phase == "finishing" and now >= self._timers.deadline:
             effects += self._end.repeat_or_complete(now)
         if self.phase in ("initialising", "running"):
-            effects += self._failure_handler.drop_overdue(now)
+            effects += self._failure_handler.drop_timed_out(now)
         if self.phase == "running" and now >= self._timers.ends_at():
             minutes = self.experiment.experiment.max_minutes
             effects += self._end.finish_at_limit(

@@ -288,7 +288,7 @@ class Dispatcher:
         lost_s = WORKER_REPORTED_S if self.adds_noise else self._turns.timeout.seconds
         is_timed = may_speculate and has_room
         return Circumstances(
-            is_hanging=self._turns.roster[turn.client].state == "stuck",
+            is_hung=self._turns.roster[turn.client].state == "hung",
             # A simulated device that drops out does not take its report back.
             trusts_reports=not self._may_drop_out,
             lost_s=min(lost_s, MIN_S if self._may_drop_out else WORKER_REPORTED_S),
@@ -314,7 +314,7 @@ class Dispatcher:
     def _end_attempts(self, turn: Assignment, record: TurnRecord, workers: list[str]) -> None:
         for worker in workers:
             record.attempts.pop(worker, None)
-        if not record.attempts and self._turns.roster[turn.client].state != "stuck":
+        if not record.attempts and self._turns.roster[turn.client].state != "hung":
             self._hangs.forget(turn.client)
 
     def _failure_of(self, turn: Assignment, record: TurnRecord, now: float) -> ClientFailed | None:

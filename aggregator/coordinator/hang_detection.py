@@ -15,7 +15,7 @@ from fluffle.schemas.hang_timeout import (
     hang_timeout_s,
     recent_pauses,
 )
-from fluffle.schemas.wire.stall_header import StallReport
+from fluffle.schemas.wire.pause_header import PauseReport
 
 #: A site that starts more often without an update crashes in each training, and is restarted.
 MOST_STARTS = 3
@@ -57,30 +57,30 @@ class HangDetector:
                 self._remember(update.client, took_s)
 
     def limit_after(
-        self, client: str, now: float, stall_report: StallReport | None, holds_s: float
+        self, client: str, now: float, pause_report: PauseReport | None, holds_s: float
     ) -> float:
         """Note a report. Returns the time at which the wait ends without further progress.
 
         holds_s: the time within which the next report must come. No limit is shorter.
         """
-        moved_at = now - stall_report.seconds if stall_report else now
+        moved_at = now - pause_report.seconds if pause_report else now
         training = self._trainings.setdefault(client, _Training(now, moved_at, now))
-        if stall_report is not None:
+        if pause_report is not None:
             training.move(moved_at)
-            training.has_steps |= stall_report.has_steps
+            training.has_steps |= pause_report.has_steps
         training.heard_at = now
         if client in self._hung or self.keeps_restarting(client):
             return -inf
         earlier = self._earlier.get(client, ())
         first_s = (
-            FIRST_WAIT_WITH_STEPS_S if stall_report and stall_report.has_steps else FIRST_WAIT_S
+            FIRST_WAIT_WITH_STEPS_S if pause_report and pause_report.has_steps else FIRST_WAIT_S
         )
         least_s = holds_s if earlier else first_s
         allowed_s = hang_timeout_s((training.longest_pause_s, *earlier), least_s)
         training.limit = min(training.moved_at + allowed_s, training.began_at + LONGEST_S)
         return training.limit
 
-    def stands_still(self, client: str) -> bool:
+    def seems_hung(self, client: str) -> bool:
         """Returns whether the client's last report has shown most of the allowed pause. If its wait
         has ended, this tells a training that hangs from a client that has gone.
         """
@@ -91,7 +91,7 @@ class HangDetector:
         """Returns the clients whose training was reported, and has not given an update."""
         return self._trainings.keys()
 
-    def still_s(self, client: str, now: float) -> float:
+    def pause_s(self, client: str, now: float) -> float:
         """Returns how long the client's training has made no progress; 0 if it has none."""
         training = self._trainings.get(client)
         return now - training.moved_at if training else 0.0
@@ -114,7 +114,7 @@ class HangDetector:
         """Note that a pooled client trains another turn. If its last one hangs, nobody waits for
         this one, or two clients that hang in each turn could hold a version for ever.
         """
-        if self.stands_still(client):
+        if self.seems_hung(client):
             self._hung.add(client)
         self.forget(client)
 

@@ -16,8 +16,8 @@ from fluffle.schemas import Experiment
 from fluffle.schemas.hang_timeout import LONGEST_S
 from fluffle.schemas.study.proposals import Refusal
 from fluffle.schemas.wire.field_types import is_site
+from fluffle.schemas.wire.pause_header import PauseReport
 from fluffle.schemas.wire.run_status import SITE_REPORTED_S
-from fluffle.schemas.wire.stall_header import StallReport
 
 #: A worker reports a long training every minute. The training is taken to go on for this time.
 WORKER_REPORTED_S = 90.0
@@ -56,7 +56,7 @@ class LivenessTracker:
                 self._roster.move(site, "give up")
 
     def start_version(self, now: float) -> None:
-        """Ask the sites that are there for the new version, and give up on the overdue ones."""
+        """Ask the sites that are there for the new version, and give up on those that time out."""
         self._starting_until = min(self._starting_until, now + STARTING_S)
         for site in self._experiment.residents:
             client = self._roster[site]
@@ -66,7 +66,7 @@ class LivenessTracker:
                 client = self._roster.move(site, "list")
                 client.until = client.limit = -inf
             elif client.until <= now:
-                self._roster.move(site, "stand still" if self._is_hanging(site) else "time out")
+                self._roster.move(site, "hang" if self._is_hung(site) else "time out")
 
     def is_back(self, site: str, version: int, now: float, has_answered: bool = False) -> None:
         """Note that a site is there, and trains next. has_answered: only for the next version."""
@@ -105,22 +105,22 @@ class LivenessTracker:
         self.hangs.started(site)
         self.is_back(site, version, now, has_answered)
         if self.hangs.keeps_restarting(site):
-            self._roster.move(site, "stand still")
+            self._roster.move(site, "hang")
 
     def reports(
-        self, name: str, version: int, now: float, stall_report: StallReport | None
+        self, name: str, version: int, now: float, pause_report: PauseReport | None
     ) -> None:
         """Note that a client says that it is at work."""
-        if self._roster[name].state == "hung":
+        if self._roster[name].state == "quarantined":
             self._roster[name].until = now + WORKER_REPORTED_S
         if not self._may_work(name):
             return
         if not is_site(name) and self._roster[name].state == "asked":
             self.hangs.begins_turn(name)
         holds_s = SITE_REPORTED_S if is_site(name) else WORKER_REPORTED_S
-        limit = self.hangs.limit_after(name, now, stall_report, holds_s)
+        limit = self.hangs.limit_after(name, now, pause_report, holds_s)
         if limit <= now:
-            self._roster.move(name, "stand still").until = now + holds_s
+            self._roster.move(name, "hang").until = now + holds_s
         else:
             self.works(name, version, min(now + holds_s, limit), limit)
 
@@ -139,8 +139,8 @@ class LivenessTracker:
         """Note the pooled clients whose limit has passed since their last report."""
         for name in self.hangs.reported():
             client = self._roster[name]
-            if not is_site(name) and client.until <= now and self._is_hanging(name):
-                self._roster.move(name, "stand still").until = now + WORKER_REPORTED_S
+            if not is_site(name) and client.until <= now and self._is_hung(name):
+                self._roster.move(name, "hang").until = now + WORKER_REPORTED_S
 
     def cannot_hear(self, now: float) -> None:
         """Give the sites time for another report, because their silence says nothing."""
@@ -155,12 +155,12 @@ class LivenessTracker:
         client = self._roster[name]
         if client.state != "working" or client.until > now:
             return client.state
-        return "stuck" if self._is_hanging(name) else "silent"
+        return "hung" if self._is_hung(name) else "silent"
 
-    def _is_hanging(self, name: str) -> bool:
+    def _is_hung(self, name: str) -> bool:
         client = self._roster[name]
         has_reached_limit = client.state == "working" and client.limit <= client.until
-        return has_reached_limit and self.hangs.stands_still(name)
+        return has_reached_limit and self.hangs.seems_hung(name)
 
     def _may_work(self, name: str) -> bool:
         state = self._roster[name].state

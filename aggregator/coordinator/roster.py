@@ -1,6 +1,6 @@
 """Knows the state of each client. ``TRANSITIONS`` has all changes of a state.
 
-==========  ========================================================================================
+=========== ========================================================================================
 free        a pooled client that may get a turn. It needs no memory
 new         a site of which the run has not heard yet
 undecided   the same in the first round among sites, until the site joins or says no
@@ -13,10 +13,10 @@ declined    a site that has told this leader that it trains no more, unless its 
 finished    has sent all updates that ``dp_sgd.trainings`` allows. This state never changes
 left        a site that has said that it stops
 silent      a site that has not been heard in time
-stuck       hangs: it is alive, but has made no progress for too long (``hang_detection``)
-hung        a pooled client whose turn has ended while it hung. Another turn could hang another
+hung        is alive, but has made no progress for too long (``hang_detection``)
+quarantined a pooled client whose turn has ended while it hung. Another turn could hang another
             slot, so it gets none while its training is still reported
-==========  ========================================================================================
+=========== ========================================================================================
 """
 
 from __future__ import annotations
@@ -33,10 +33,10 @@ from fluffle.schemas.study.proposals import Refusal
 
 State = Literal[
     "free", "new", "undecided", "asked", "working", "paused", "failed", "unable", "left", "silent",
-    "stuck", "hung", "declined", "finished",
+    "hung", "quarantined", "declined", "finished",
 ]  # fmt: skip
 Event = Literal[
-    "list", "invite", "ask", "work", "stand still", "time out", "finish", "drop", "pause", "fail",
+    "list", "invite", "ask", "work", "hang", "time out", "finish", "drop", "pause", "fail",
     "give up", "decline", "leave", "release", "reconsider", "reach limit",
 ]  # fmt: skip
 
@@ -49,13 +49,13 @@ def _from_all(to: State, but: tuple[State, ...] = ()) -> dict[State, State]:
 TRANSITIONS: Mapping[Event, Mapping[State, State]] = {
     "list": {"free": "new", "undecided": "new"},
     "invite": {"free": "undecided"},
-    "ask": {"free": "asked", "hung": "asked"},
+    "ask": {"free": "asked", "quarantined": "asked"},
     # A report can arrive after the answer that has ended its training.
-    "work": _from_all("working", but=("free", "paused", "hung")),
-    "stand still": _from_all("stuck", but=("free", "paused", "hung")),
+    "work": _from_all("working", but=("free", "paused", "quarantined")),
+    "hang": _from_all("hung", but=("free", "paused", "quarantined")),
     "time out": {"new": "silent", "asked": "silent", "working": "silent"},
     "finish": _from_all("free"),
-    "drop": _from_all("free") | {"stuck": "hung"},
+    "drop": _from_all("free") | {"hung": "quarantined"},
     "pause": {"free": "paused"},
     # A site whose people have not decided yet reports this as a failure.
     "fail": _from_all("failed", but=("undecided", "paused", "unable", "declined"))
@@ -68,7 +68,7 @@ TRANSITIONS: Mapping[Event, Mapping[State, State]] = {
     "release": {"paused": "free", "failed": "free"},
 }
 #: A pooled client is in one of these states exactly while it has an open turn.
-WITH_TURN: Collection[State] = ("asked", "working", "stuck")
+WITH_TURN: Collection[State] = ("asked", "working", "hung")
 
 
 @dataclass(slots=True)

@@ -102,9 +102,7 @@ class Timers:
         return _NEVER if minutes is None else self.time_of(minutes * 60)
 
     def next(self, running: bool, turns: float) -> float:
-        """Returns the time of the next deadline. ``turns``: the time when the next turn is
-        overdue.
-        """
+        """Returns the time of the next deadline. ``turns``: when the next turn times out."""
         if running:
             return min(self.decide_at, turns, self.save_at(), self.ends_at())
         return min(self.deadline, turns)

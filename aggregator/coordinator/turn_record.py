@@ -69,7 +69,7 @@ class TurnRecord:
 class Circumstances(NamedTuple):
     """All that the next step of a turn depends on, besides its record and the time."""
 
-    is_hanging: bool
+    is_hung: bool
     trusts_reports: bool
     #: An unseen turn is lost after so many seconds outside the queue.
     lost_s: float
@@ -85,7 +85,7 @@ class Circumstances(NamedTuple):
 
 def next_step(turn: TurnRecord, known: Circumstances, now: float) -> Step:
     """Returns what becomes of this turn now."""
-    if known.is_hanging:  # a client whose own code hangs must not occupy one slot after another
+    if known.is_hung:  # a client whose own code hangs must not occupy one slot after another
         return "abandon"
     if known.may_speculate and turn.speculations < MAX_RETRIES and _is_slow(turn, known, now):
         return "speculate"

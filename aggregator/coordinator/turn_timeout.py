@@ -27,9 +27,9 @@ MIN_S = 10.0
 ENOUGH = 5
 WINDOW = 100
 FACTOR = 3.0
-#: The number of overdue turns that the aggregator remembers, because their updates or failures may
+#: The number of dropouts that the aggregator remembers, because their updates or failures may
 #: still arrive.
-MAX_OVERDUE = 4096
+MAX_DROPOUTS = 4096
 
 
 class TurnTimeout:
@@ -44,7 +44,7 @@ class TurnTimeout:
         deadline. in_flight: the largest number of open turns.
         """
         self._said = said
-        self._most = in_flight + MAX_OVERDUE
+        self._most = in_flight + MAX_DROPOUTS
         self._issued: dict[str, float] = {}
         self._took: deque[float] = deque(maxlen=WINDOW)
         self._longest = 0.0

@@ -1,7 +1,7 @@
-"""Issues turns to pooled clients, and knows which turns are open and which are overdue.
+"""Issues turns to pooled clients, and knows which turns are open and which time out.
 
-A turn is overdue after ``timeout`` seconds. ``timeout`` may change while a turn is open. A turn
-is not overdue while its client is known to be at work, or while the ``Dispatcher`` awaits it.
+A turn times out after ``timeout`` seconds. ``timeout`` may change while a turn is open. A turn
+does not time out while its client is known to be at work, or while the ``Dispatcher`` awaits it.
 
 ``Turns`` has what both values of ``participation.mode`` share. ``ConcurrentTurns`` and
 ``CohortTurns`` decide who gets a turn, and for which version its update counts.
@@ -25,7 +25,7 @@ from typing import ClassVar, Literal
 from fluffle.aggregator.coordinator.client_selector import NEVER, Selector
 from fluffle.aggregator.coordinator.effects import ResumeState
 from fluffle.aggregator.coordinator.roster import WITH_TURN, Roster
-from fluffle.aggregator.coordinator.turn_timeout import MAX_OVERDUE, TurnTimeout
+from fluffle.aggregator.coordinator.turn_timeout import MAX_DROPOUTS, TurnTimeout
 from fluffle.base.checkpoint_fields import Saved, saved_fields
 from fluffle.schemas import Assignment, ClientUpdate, Experiment, Plan, RunStamp
 from fluffle.schemas.messages import INITIALISE, assignment_id, state_name
@@ -52,7 +52,7 @@ class Turns(ABC):
 
     SAVED: ClassVar[Saved] = saved_fields(
         "next", "open", "roster", "unfinished", "resting", "_states", "_in_buffer", "trainings",
-        "_overdue", "unpublished", "between_rounds", "_noisy_counts", patience="timeout",
+        "unpublished", "between_rounds", "_noisy_counts", patience="timeout", _overdue="_dropouts",
         _waits="_lacks_client", first=None, _again=None, _cohort=None, _sampled=None,
         left_out=None, waiting=None, _busy=None, _sites_left_out=None, _trains_until=None,
     )  # fmt: skip
@@ -76,8 +76,8 @@ class Turns(ABC):
         #: For each assignment id: the assignment, and the time of its issue. The oldest assignment
         #: comes first.
         self.open: dict[str, tuple[Assignment, float]] = {}
-        #: The client of each turn that has become overdue since the last version, oldest first.
-        self._overdue: dict[str, str] = {}
+        #: The client of each turn that has timed out since the last version, oldest first.
+        self._dropouts: dict[str, str] = {}
         self._experiment = experiment
         self._concurrency = experiment.concurrency
         self._run = run
@@ -128,7 +128,7 @@ class Turns(ABC):
     def start_version(self) -> None:
         """Begin a new version."""
         self._in_buffer.clear()
-        self._overdue.clear()
+        self._dropouts.clear()
         for client in self.failed():
             self.roster.move(client, "release")
         self.resting = False
@@ -158,8 +158,9 @@ class Turns(ABC):
         client that was chosen in concurrent mode.
         """
         self._lacks_client = False
-        for client in [name for name, one in self.roster.among("hung").items() if one.until <= now]:
-            self.end_hang(client)
+        quarantined = self.roster.among("quarantined")
+        for client in [name for name, one in quarantined.items() if one.until <= now]:
+            self.end_quarantine(client)
         if self._experiment.has_site_rounds or not self._concurrency:
             return []
         return self._issue(version, now, must_wait)
@@ -245,9 +246,9 @@ class Turns(ABC):
         if self._states is not None:
             self._states.pop(client, None)
 
-    def end_hang(self, client: str) -> None:
-        """Give a client turns again, if it was hung."""
-        if client in self.roster.among("hung"):
+    def end_quarantine(self, client: str) -> None:
+        """Give a client turns again, if it is quarantined."""
+        if client in self.roster.among("quarantined"):
             self.roster.move(client, "finish")
             self._selector.mark_free(client)
 
@@ -266,16 +267,16 @@ class Turns(ABC):
         is_open = turn is not None and turn.kind == "train" and turn.assignment_id in self.open
         return turn if is_open else None
 
-    def was_overdue(self, update_id: str) -> bool:
+    def has_timed_out(self, update_id: str) -> bool:
         """Returns whether this turn has ended at its deadline, since the last version."""
-        return update_id in self._overdue
+        return update_id in self._dropouts
 
     def take_failed_turn(self, update_id: str) -> str:
-        """Returns the id of the turn that this failed training ends. If its own turn was overdue,
+        """Returns the id of the turn that this failed training ends. If its own turn has timed out,
         this is the client's open turn, once. Otherwise a client that always fails after the
         deadline would get turns for ever.
         """
-        client = self._overdue.pop(update_id, None)
+        client = self._dropouts.pop(update_id, None)
         turn = None if client is None else self.roster[client].turn
         return turn.assignment_id if turn else update_id
 
@@ -318,7 +319,7 @@ class Turns(ABC):
         experiment = self._experiment
         return not experiment.residents and len(self.roster.among("paused")) >= experiment.everybody
 
-    def overdue(self, now: float, is_awaited: Callable[[str], bool]) -> list[Assignment]:
+    def time_out(self, now: float, is_awaited: Callable[[str], bool]) -> list[Assignment]:
         """End the turns that have no answer at their deadline. Returns these turns as dropouts.
 
         is_awaited: as ``Dispatcher.awaits``.
@@ -335,9 +336,9 @@ class Turns(ABC):
             if has_limit or not (waits or self._is_at_work(assignment.client, now)):
                 self.close(assignment.assignment_id, "drop")
                 dropped.append(assignment)
-                self._overdue[assignment.assignment_id] = assignment.client
-                if len(self._overdue) > MAX_OVERDUE:
-                    del self._overdue[next(iter(self._overdue))]
+                self._dropouts[assignment.assignment_id] = assignment.client
+                if len(self._dropouts) > MAX_DROPOUTS:
+                    del self._dropouts[next(iter(self._dropouts))]
             else:
                 self.prolong(assignment, now)
         return dropped
@@ -349,12 +350,12 @@ class Turns(ABC):
             self.open[turn.assignment_id] = (turn, now)
 
     def next_call(self) -> float:
-        """Returns the time when the oldest turn becomes overdue, or the time when a client becomes
+        """Returns the time when the oldest turn times out, or the time when a client becomes
         available for a waiting turn, whichever is earlier.
         """
         first = next((issued for _, issued in self.open.values()), NEVER)
-        overdue = first + self.timeout.seconds
-        return min(overdue, self._selector.next_arrival) if self._lacks_client else overdue
+        timeout_at = first + self.timeout.seconds
+        return min(timeout_at, self._selector.next_arrival) if self._lacks_client else timeout_at
 
     def open_numbers(self) -> Iterator[int]:
         """Yields the number of each open turn."""
@@ -377,11 +378,9 @@ class Turns(ABC):
         return len(clients) - sum(site in clients for site in self._experiment.residents)
 
     def _able(self) -> int:
-        """Returns the number of pooled clients that have not failed, hung or finished."""
-        hung = len(self.roster.among("hung"))
-        return (
-            self._experiment.task.clients - self._count("failed") - hung - self._count("finished")
-        )
+        """Returns the number of pooled clients that are not failed, quarantined or finished."""
+        out = self._count("failed") + len(self.roster.among("quarantined"))
+        return self._experiment.task.clients - out - self._count("finished")
 
     def _finished_in_buffer(self) -> int:
         """Returns the number of pooled clients whose last update is in the open buffer."""

@@ -283,6 +283,6 @@ def _wait_for_decisions(situation: Situation, now: float) -> Wait | None:
 def _absent(situation: Situation) -> list[str]:
     """Returns the clients whose wait has ended without an update in the buffer or a failure."""
     clients = situation.roster.among_any(
-        "new", "undecided", "asked", "working", "left", "silent", "stuck", "hung"
+        "new", "undecided", "asked", "working", "left", "silent", "hung", "quarantined"
     )
     return [name for name in clients if name not in situation.answered]

@@ -42,7 +42,7 @@ class WorkerFailures:
         if turn is None or not self._workers or has_released_noise:
             return False
         is_late = answer.update_id != turn.assignment_id
-        if is_late and not self._turns.was_overdue(answer.update_id):
+        if is_late and not self._turns.has_timed_out(answer.update_id):
             return False
         self._workers.failed(worker, client, now)
         errors = self._errors.setdefault(client, {})
@@ -88,7 +88,7 @@ class WorkerFailures:
         """Returns whether a failure says nothing about its client, because no other worker can try
         its turn any more, and its own worker may be at fault.
         """
-        if is_site(failure.client) or self._turns.was_overdue(failure.update_id):
+        if is_site(failure.client) or self._turns.has_timed_out(failure.update_id):
             return False
         is_doubtful = failure.run != leader or self._workers.is_blamed(failure.worker)
         return is_doubtful and len(self._workers) > 1 and failure.update_id not in self._turns.open

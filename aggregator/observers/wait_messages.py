@@ -25,7 +25,7 @@ _SHOWN_S = 15.0
 _LOGGED_S = 60.0
 #: A sentence names at most so many clients.
 _NAMED = 3
-_ABSENT = ("new", "silent", "stuck", "left", "declined")
+_ABSENT = ("new", "silent", "hung", "left", "declined")
 _DOING = {
     "new": "has not joined",
     "undecided": "has not joined",
@@ -35,7 +35,7 @@ _DOING = {
     "finished": "has done its planned trainings",
     "left": "has left",
     "silent": "is silent",
-    "hung": "its training hangs",
+    "quarantined": "its training hangs",
 }
 _BECAUSE = {
     "behind": " Fast clients wait, because a large part of the examples is far behind.",
@@ -57,7 +57,7 @@ class WaitLog(Observer):
         #: The absent sites when the newest version was made, and whether it has lacked its quorum.
         self._absent: list[str] = []
         self._was_short = False
-        self._hung: list[str] = []
+        self._quarantined: list[str] = []
 
     def sentences(self) -> str:
         """Returns what the status says; "" if no site is absent, and after a short wait."""
@@ -66,14 +66,14 @@ class WaitLog(Observer):
         text = self._describe_wait() if self._clock() - self._since >= _SHOWN_S else ""
         if not text and (absent := [s for s in self._absent if self._state(s) in _ABSENT]):
             text = f"The run goes on without {self._listed(absent)}."
-        return f"{text} {self._hangs(self._coordinator.roster.among('hung'))}".strip()
+        return f"{text} {self._hangs(self._coordinator.roster.among('quarantined'))}".strip()
 
     def tick(self) -> None:
         """Log a long wait, and pooled clients that hang."""
-        hung = [*self._coordinator.roster.among("hung")]
-        if new := [client for client in hung if client not in self._hung]:
+        quarantined = [*self._coordinator.roster.among("quarantined")]
+        if new := [client for client in quarantined if client not in self._quarantined]:
             _log.warning(self._hangs(new))
-        self._hung = hung
+        self._quarantined = quarantined
         self._absent = [site for site in self._absent if self._state(site) in _ABSENT]
         waited_s = self._clock() - self._since
         if waited_s >= self._say_after_s:
@@ -167,9 +167,9 @@ class WaitLog(Observer):
         if pauses.keeps_restarting(name):
             return "restarts again and again"
         doing = self._presence.transfer_of(name) or "training"
-        still_s = pauses.still_s(name, self._clock())
-        if state == "stuck" or still_s >= _SHOWN_S:
-            return f"{doing}, no progress for {_duration(still_s)}"
+        pause_s = pauses.pause_s(name, self._clock())
+        if state == "hung" or pause_s >= _SHOWN_S:
+            return f"{doing}, no progress for {_duration(pause_s)}"
         return doing
 
     def _listed(self, clients: Collection[str]) -> str:

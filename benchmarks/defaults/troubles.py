@@ -22,7 +22,7 @@ from tuned_rounds import best_times, targets_of, time_needed, times_of
 
 from fluffle.aggregator.coordinator.effects import MakeVersion
 from fluffle.schemas import ClientUpdate
-from fluffle.schemas.wire.stall_header import StallReport
+from fluffle.schemas.wire.pause_header import PauseReport
 
 KINDS = ("hang", "leave", "few at work")
 #: The seconds between two reports of a training.
@@ -156,8 +156,8 @@ class TroubledRun(DefaultRun):
 
     def report(self, client: str):
         self.report_later(client)
-        stall_report = StallReport(int(self.now - self.hangs_since[client]), self.trouble.tells)
-        return self.coordinator.on_report(client, self.now, stall_report)
+        pause_report = PauseReport(int(self.now - self.hangs_since[client]), self.trouble.tells)
+        return self.coordinator.on_report(client, self.now, pause_report)
 
     def tell_in(self, seconds: float, tell: Callable) -> None:
         heapq.heappush(self.signs, (self.now + seconds, next(self.order), tell))

@@ -129,7 +129,7 @@ class Progress(Reply):
     kind: ClassVar[str] = "progress"
 
     state: Literal["queued", "at work"]
-    #: The ``StallReport`` of the site's present work. A queued request waits for this work.
+    #: The ``PauseReport`` of the site's present work. A queued request waits for this work.
     still_s: Count = 0
     has_steps: bool = False
 

@@ -78,8 +78,8 @@ MEMORY = "memory"
 CRASHED = "crashed"
 #: With "training": the number of a pooled client's examples.
 EXAMPLES = "examples"
-#: With "training": its ``StallReport``.
-STILL = "still"
+#: With "training": its ``PauseReport``.
+PAUSE = "still"
 #: With "joined": the newest version after ``RESUMED_FROM`` that the site had received. The site's
 #: answers repeat it, because an event may be lost.
 LOST_VERSION = "lost_version"

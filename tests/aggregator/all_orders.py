@@ -30,7 +30,7 @@ from fluffle.aggregator.strategies.registry import make_strategy
 from fluffle.schemas import ClientFailed, ClientUpdate, Experiment, RunStamp
 from fluffle.schemas.messages import site_update_id
 from fluffle.schemas.study.proposals import BUDGET_SPENT
-from fluffle.schemas.wire.stall_header import StallReport
+from fluffle.schemas.wire.pause_header import PauseReport
 
 RUN = RunStamp(run_id="run", run_started=1, epoch=1)
 WEIGHTS = {"trainable/0": np.ones(1, np.float32)}
@@ -194,8 +194,8 @@ class World:
             for name, player in self.players.items():
                 if player.does in ("trains", "hangs"):
                     still_s = self.now - player.since if player.does == "hangs" else 0
-                    stall_report = StallReport(int(still_s), has_steps=True)
-                    self.take(self.coordinator.on_report(name, self.now, stall_report))
+                    pause_report = PauseReport(int(still_s), has_steps=True)
+                    self.take(self.coordinator.on_report(name, self.now, pause_report))
             self.judge_wait()
             if self.now >= end:
                 return

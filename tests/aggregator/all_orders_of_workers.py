@@ -31,7 +31,7 @@ from fluffle.aggregator.coordinator.effects import (
 )
 from fluffle.aggregator.strategies.registry import make_strategy
 from fluffle.schemas import Assignment, ClientFailed, ClientUpdate, Event, Experiment
-from fluffle.schemas.wire.stall_header import StallReport
+from fluffle.schemas.wire.pause_header import PauseReport
 from fluffle.schemas.wire.worker_news import worker_key
 from tests.aggregator.all_orders import RUN, WEIGHTS
 
@@ -214,7 +214,7 @@ class World:
             kind = "training" if client else "joined"
             event = Event(run=RUN, kind=kind, worker=worker.name, client=client, slots=1)
             if client:
-                self.take(self.coordinator.on_report(client, self.now, StallReport(0, True)))
+                self.take(self.coordinator.on_report(client, self.now, PauseReport(0, True)))
             self.take(self.coordinator.on_worker(event, self.now, promised))
 
     def let_pass(self, seconds: float) -> None:

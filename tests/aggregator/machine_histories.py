@@ -22,7 +22,7 @@ from fluffle.aggregator.coordinator.coordinator import Coordinator
 from fluffle.aggregator.strategies.registry import make_strategy
 from fluffle.broker.topology import DELIVERY_LIMIT
 from fluffle.schemas import Assignment, ClientFailed, ClientUpdate, Event, Experiment
-from fluffle.schemas.wire.stall_header import StallReport
+from fluffle.schemas.wire.pause_header import PauseReport
 from tests.aggregator.all_orders import RUN, WEIGHTS
 
 CLIENTS, VERSIONS, TICK_S = 6, 4, 0.5
@@ -224,7 +224,7 @@ class History:
         kind = "training" if client else "joined"
         event = Event(run=self.run, kind=kind, worker=machine.name, client=client, slots=1)
         if client:
-            self.take(self.coordinator.on_report(client, self.now, StallReport(0, True)))
+            self.take(self.coordinator.on_report(client, self.now, PauseReport(0, True)))
         self.take(self.coordinator.on_worker(event, self.now, promised, machine.memory))
 
     def origin(self, machine, turn, version):

@@ -15,7 +15,7 @@ from fluffle.broker import Envelope
 from fluffle.schemas import ClientUpdate, Evaluation, Event, Tensors
 from fluffle.schemas.messages import site_update_id
 from fluffle.schemas.wire.auc_bins import AucBins
-from fluffle.schemas.wire.stall_header import StallReport
+from fluffle.schemas.wire.pause_header import PauseReport
 from tests.aggregator.scripted import MODEL, Federation, noise
 
 
@@ -98,7 +98,7 @@ class SiteFederation(Federation):
     def report(self, site: str, still_s: int, has_steps: bool = False) -> None:
         """The site says that it trains, and has made no progress for so long."""
         event = Event(run=self.coordinator.run, kind="training", worker=site, client=site)
-        self.worker.emit(Envelope.of(event, StallReport(still_s, has_steps).headers()))
+        self.worker.emit(Envelope.of(event, PauseReport(still_s, has_steps).headers()))
         self.settle()
 
     def share(self, site: str, version: int | None = None, **metrics: float) -> None:

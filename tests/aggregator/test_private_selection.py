@@ -178,7 +178,7 @@ def test_nobody_takes_the_place_of_who_fails_or_drops_out(tmp_path: Path) -> Non
     coordinator = federation.service.coordinator
     assert coordinator is not None
     assert coordinator.version == 0
-    # When its turn is overdue, the version is made of who answered
+    # When its turn times out, the version is made of who answered
     federation.wait(601.0)
     assert coordinator.version >= 1
     assert second.client not in [record.client for record in coordinator.buffer.closed]

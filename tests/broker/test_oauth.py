@@ -96,10 +96,10 @@ def update(name: str) -> Envelope:
 def test_what_a_token_says_is_read_and_anything_else_is_a_password(issuer: Issuer) -> None:
     token = token_of(issuer.token(SITE, 60))
     assert token is not None
-    assert (token.claims["sub"], token.overdue) == (SITE, "")
+    assert (token.claims["sub"], token.expiry_error) == (SITE, "")
     late = token_of(issuer.token(SITE, -60))
     assert late is not None
-    assert "its token expired at 20" in late.overdue
+    assert "its token expired at 20" in late.expiry_error
     for word in ("", "word", "a.b.c", "..", "1.2.3", "s3cret.with.dots", "bnVsbA.bnVsbA.x", None):
         assert token_of(word) is None
 

@@ -28,7 +28,7 @@ IN_FLIGHT = TABLES["participation"]["concurrency"]
 LARGE = TASK.replace("(3, 4)", "(3, 25_000)").replace(
     '{"pace": pace}', '{"pace": pace.astype(np.float32)}'
 )
-#: Updates that do not count, and turns that are issued while an overdue one goes on.
+#: Updates that do not count, and turns that are issued while a timed-out one goes on.
 UNRULY: dict[str, Any] = {
     "participation": {"assignment_deadline_s": 5.0},
     "aggregation": {"max_staleness": 2},

@@ -28,7 +28,7 @@ from fluffle.schemas import (
 from fluffle.schemas.secure_masks import Member, Sealed, from_fixed_point, mask_sum, public_key
 from fluffle.schemas.study.statistics import Statistics
 from fluffle.schemas.tables.update_steps import Clip, Custom, Noise
-from fluffle.schemas.wire.stall_header import StallReport
+from fluffle.schemas.wire.pause_header import PauseReport
 from fluffle.site import audit_log
 from fluffle.site.audit_log import AuditLog
 from fluffle.site.gate.budgets import DAY_S, HOUR_S
@@ -340,7 +340,7 @@ def test_nothing_leaves_until_a_broken_policy_is_repaired(policy_file: Path) -> 
 
 def test_no_report_leaves_before_a_changed_policy_is_read(policy_file: Path) -> None:
     site = site_with(policy_file)
-    report = (Event(run=RUN, kind="training", worker="lab"), *[StallReport(0, False)] * 2, True)
+    report = (Event(run=RUN, kind="training", worker="lab"), *[PauseReport(0, False)] * 2, True)
     assert site.gate.report(*report)
     policy_file.write_text("traffic.bytes_a_day = 1")
     assert not site.gate.report(*report)

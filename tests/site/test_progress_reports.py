@@ -14,7 +14,7 @@ import pytest
 from fluffle.base.signals import stop_from_thread, stop_on_signal
 from fluffle.broker import Envelope
 from fluffle.schemas import Event
-from fluffle.schemas.wire.stall_header import StallReport
+from fluffle.schemas.wire.pause_header import PauseReport
 from fluffle.site import audit_log
 from fluffle.worker.tasks import registry as tasks
 from tests.site.gate_harness import RUN, Site
@@ -76,7 +76,7 @@ def test_a_site_that_is_stopped_sends_its_update_and_then_leaves(
 ) -> None:
     site, abandoned = hanging
     site.service.stop()
-    assert StallReport.of(until(site, "training")[-1].headers) is not None
+    assert PauseReport.of(until(site, "training")[-1].headers) is not None
     (tmp_path / "hang").unlink()
     site.thread.join()
     assert [answer.examples for answer in site.sent] == [9]
@@ -102,15 +102,15 @@ def test_a_hung_site_says_where_it_stands_and_leaves_when_it_is_stopped(
 
 
 @pytest.mark.parametrize(
-    ("policy", "told"), [({}, StallReport(5, True)), (PRIVATE, StallReport(60))]
+    ("policy", "told"), [({}, PauseReport(5, True)), (PRIVATE, PauseReport(60))]
 )
 def test_with_a_privacy_budget_a_report_tells_nothing_about_the_computation(
-    tmp_path: Path, policy: dict[str, Any], told: StallReport
+    tmp_path: Path, policy: dict[str, Any], told: PauseReport
 ) -> None:
     site = Site(tmp_path, policy)
     event = Event(run=RUN, kind="training", worker="lab", client="lab")
-    assert site.gate.report(event, StallReport(5, True), StallReport(60), is_logged=False)
-    assert StallReport.of(site.leader.receive(60).envelope.headers) == told
+    assert site.gate.report(event, PauseReport(5, True), PauseReport(60), is_logged=False)
+    assert PauseReport.of(site.leader.receive(60).envelope.headers) == told
     assert [*audit_log.read(site.path)][-1]["tells_pauses"] == (not policy)
 
 

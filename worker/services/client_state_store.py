@@ -15,9 +15,9 @@ version)::
     crash at c     The broker delivers the turn again, and the client continues from the same
                    ``after``. With a newer model, this gives another state. The server names the
                    state of the update that it counts.
-    update rejected or lost, turn overdue, run stopped before the buffer closed
+    update rejected or lost, turn timed out, run stopped before the buffer closed
                    The update does not count, so the client continues from the earlier state.
-    two turns of a client at once (one was overdue, or another aggregator issued it)
+    two turns of a client at once (one has timed out, or another aggregator issued it)
                    Both turns continue from one state. The second update is rejected as
                    ``superseded``.
 
@@ -57,7 +57,7 @@ from fluffle.schemas.weights.client_states import STATES as STATES
 from fluffle.schemas.weights.client_states import SUFFIX, TOKEN_FILE
 
 #: A worker keeps at most this number of states that were made from the same earlier state. If a
-#: client has answered several overdue turns, it may have several states with the same earlier
+#: client has answered several timed-out turns, it may have several states with the same earlier
 #: state. The server may count any of these answers.
 SPARE = 8
 #: The number of bytes of states that may stay in memory. This limit applies to runs that need not

@@ -12,7 +12,7 @@ from collections.abc import Callable
 
 from fluffle.base.durations import seconds_unit
 from fluffle.schemas.hang_timeout import FIRST_WARNING_S, SLOW_STEP_S, hang_timeout_s, recent_pauses
-from fluffle.schemas.wire.stall_header import StallReport
+from fluffle.schemas.wire.pause_header import PauseReport
 from fluffle.schemas.wire.transfer_progress import TransferProgress
 from fluffle.worker.training.progress import Counter, WorkPhase, WorkProgress
 
@@ -62,8 +62,8 @@ class HangWatchdog:
     ) -> None:
         """subject: how the log names the work, such as "version 7"."""
         self.work_progress = work_progress
-        #: Where the work stands, during a long pause. Otherwise "". For any thread.
-        self.standstill = ""
+        #: Where the work hangs, or "". For any thread.
+        self.hang = ""
         self.subject = subject
         self._patience = patience
         self._clock = clock
@@ -77,7 +77,7 @@ class HangWatchdog:
         #: The length of the present pause at its last warning.
         self._warned_s = 0.0
 
-    def look(self, transfer: TransferProgress | None) -> StallReport:
+    def look(self, transfer: TransferProgress | None) -> PauseReport:
         """Returns what is known now. transfer: the progress of the connection."""
         now = self._clock()
         work_progress = self.work_progress
@@ -104,11 +104,11 @@ class HangWatchdog:
             self._warn_if_long(pause_s, step)
         # The first step may compile, so only the second one shows that the loop runs.
         has_steps = (step or 0) > 1 and self._longest_in_loop_s < SLOW_STEP_S
-        return StallReport(int(pause_s), has_steps)
+        return PauseReport(int(pause_s), has_steps)
 
-    def without_computation(self) -> StallReport:
+    def without_computation(self) -> PauseReport:
         """Returns the report for somebody who knows only the transfers, and when work began."""
-        return StallReport(int(self._clock() - self._bytes_moved_at))
+        return PauseReport(int(self._clock() - self._bytes_moved_at))
 
     def end(self) -> None:
         """Note that the work has ended."""
@@ -119,12 +119,12 @@ class HangWatchdog:
 
     def _move(self, now: float) -> None:
         pause_s = now - self._moved_at
-        if self.standstill:
+        if self.hang:
             _log.info(f"{self.subject}: the pause has ended after {_duration(pause_s)}")
         self._longest_in_loop_s = max(self._longest_in_loop_s, pause_s)
         self._moved_at = now
         self._warned_s = 0.0
-        self.standstill = ""
+        self.hang = ""
 
     def _warn_if_long(self, pause_s: float, step: int) -> None:
         if pause_s < self._patience.seconds:
@@ -135,10 +135,10 @@ class HangWatchdog:
         stacks = {", called from ".join(one[:_PLACES]) for one in self.work_progress.places()}
         if stacks:
             where += f", in {' or in '.join(sorted(stacks))}"
-        self.standstill = f"has shown no progress for {_duration(pause_s)} {where}"
+        self.hang = f"has shown no progress for {_duration(pause_s)} {where}"
         if pause_s >= 2 * self._warned_s:
             self._warned_s = pause_s
-            _log.warning(f"{self.subject}: the work {self.standstill}. {self._patience.remedy}")
+            _log.warning(f"{self.subject}: the work {self.hang}. {self._patience.remedy}")
 
 
 def _duration(seconds: float) -> str:

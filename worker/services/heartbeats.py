@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from fluffle.schemas.hang_timeout import FIRST_REPORT_S, WORKER_WARNING_S
-from fluffle.schemas.wire.stall_header import StallReport
+from fluffle.schemas.wire.pause_header import PauseReport
 from fluffle.schemas.wire.transfer_progress import TransferProgress
 from fluffle.worker.services.hang_watchdog import HangWatchdog, WarningTimeout
 from fluffle.worker.training.progress import WorkPhase, track_progress
@@ -43,7 +43,7 @@ class LongTraining(NamedTuple):
     """What a worker reports about a training."""
 
     client: str
-    stall_report: StallReport
+    pause_report: PauseReport
 
 
 @dataclass(eq=False)
@@ -141,7 +141,7 @@ class Heartbeats:
         transfer: the worker's present download or upload.
         """
         now = self._clock()
-        due: list[tuple[_Turn, StallReport]] = []
+        due: list[tuple[_Turn, PauseReport]] = []
         with self._lock:
             for turn in self._turns:
                 # Without its model, a turn is reported only during a transfer, so that the
@@ -150,10 +150,10 @@ class Heartbeats:
                 is_due = now >= turn.report_at and (has_model or transfer is not None)
                 if is_due or now >= turn.look_at:
                     turn.look_at = now + OFTEN_S
-                    stall_report = turn.watch.look(transfer)
+                    pause_report = turn.watch.look(transfer)
                 if is_due:
                     turn.report_at = now + AGAIN_S
-                    due.append((turn, stall_report))
+                    due.append((turn, pause_report))
         found: list[LongTraining | None] = [
             LongTraining(turn.client, report) for turn, report in due if turn.is_wanted()
         ]

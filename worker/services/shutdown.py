@@ -85,7 +85,7 @@ class Shutdown:
             self._port.close()
 
     def _wait_for_upload(self, message: object, size: int) -> None:
-        """Returns when the message is confirmed, stands still, or has taken too long."""
+        """Returns when the message is confirmed, has stalled, or has taken too long."""
         began = moved_at = time.monotonic()
         furthest = 0
         while message in self._unconfirmed:

@@ -25,7 +25,7 @@ from fluffle.broker import Closed, Envelope
 from fluffle.schemas import Event, GlobalModel, RunStamp
 from fluffle.schemas.messages import ModelNotice
 from fluffle.schemas.wire.headers import EXAMPLES, MEMORY, NEXT_SIGN, TRAINED_ON
-from fluffle.schemas.wire.stall_header import StallReport
+from fluffle.schemas.wire.pause_header import PauseReport
 from fluffle.worker.engines.device_choice import device_in_use
 from fluffle.worker.engines.gpu_faults import UnusableGpu
 from fluffle.worker.services.model_receiver import iter_models
@@ -240,8 +240,8 @@ class WorkerService(Service):
             if long is None:
                 self._emit(run, kind="joined", slots=self._slots)
             else:
-                client, still = long
-                self._emit(run, still=still, kind="training", client=client, slots=self._slots)
+                client, pause = long
+                self._emit(run, pause=pause, kind="training", client=client, slots=self._slots)
         if self._shared.threads.now() >= self._heartbeat_at:
             self._emit(run, kind="joined", slots=self._slots)
 
@@ -249,7 +249,7 @@ class WorkerService(Service):
         self,
         run: RunStamp,
         device: str | None = None,
-        still: StallReport | None = None,
+        pause: PauseReport | None = None,
         **about: Any,
     ) -> None:
         device = device or device_in_use()
@@ -260,10 +260,10 @@ class WorkerService(Service):
         headers[MEMORY] = self._memory
         if examples := self._shared.at_work.examples_of(event.client):
             headers[EXAMPLES] = examples
-        if still:
-            headers |= still.headers()
+        if pause:
+            headers |= pause.headers()
         # Only a long training begins the promises, so short ones still cost no events.
-        is_at_work = still is not None or self._heartbeat_at < math.inf
+        is_at_work = pause is not None or self._heartbeat_at < math.inf
         self._heartbeat_at = math.inf
         if is_at_work and (seconds := self._shared.at_work.next_heartbeat_s()):
             headers[NEXT_SIGN] = seconds

@@ -129,8 +129,8 @@ class FailureHandler:
         elif self._run.turns.fail(self._run.turns.take_failed_turn(answer.update_id)):
             self._failures.add(answer, why, self._run.turns.next)
 
-    def drop_overdue(self, now: float) -> Iterator[Effect]:
-        """End the deadly turns as failures, and the overdue ones as dropouts."""
+    def drop_timed_out(self, now: float) -> Iterator[Effect]:
+        """End the deadly turns as failures, and those that time out as dropouts."""
         for found in [*self._dispatcher.look(now)]:
             if not isinstance(found, ClientFailed):
                 yield found
@@ -142,7 +142,7 @@ class FailureHandler:
                 self._run.timers.await_trainings(now)
                 yield from self._record(found, now)
         self._liveness.find_hangs(now)
-        dropped: list[Assignment] = self._run.turns.overdue(now, self._dispatcher.awaits)
+        dropped: list[Assignment] = self._run.turns.time_out(now, self._dispatcher.awaits)
         if not dropped:
             return
         yield RecordDropouts(dropped)

@@ -134,7 +134,7 @@ class UpdateHandler:
             has_answered = is_newest or self.has_answered(client)
             self._liveness.answers(client, update.base_version, run.published, now, has_answered)
         else:
-            run.turns.end_hang(client)
+            run.turns.end_quarantine(client)
 
     def _reject_first_outlier(self, update: ClientUpdate) -> Iterator[Effect]:
         run = self._run

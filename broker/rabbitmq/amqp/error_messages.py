@@ -157,7 +157,7 @@ def unsupported_streams(where: str) -> str:
 def expired_token_text(where: str, credentials: object) -> str:
     """Returns an error text if the password is an expired token; else empty."""
     token = token_of(getattr(credentials, "password", None))
-    if token is None or not (expiry := token.overdue):
+    if token is None or not (expiry := token.expiry_error):
         return ""
     user = getattr(credentials, "username", "")
     return f"RabbitMQ at {where}, user {user!r}: {expiry}"

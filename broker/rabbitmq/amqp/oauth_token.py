@@ -31,7 +31,7 @@ class Token:
     claims: dict[str, Any]
 
     @property
-    def overdue(self) -> str:
+    def expiry_error(self) -> str:
         """An error text if the token has expired by this machine's clock; else empty."""
         expires = self.claims.get("exp")
         if not isinstance(expires, (int, float)) or expires > time.time():

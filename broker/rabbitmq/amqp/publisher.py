@@ -403,14 +403,14 @@ class Publisher(RobustChannel):
             self.link.inform("the broker confirms messages again")
 
     def _on_answer(self, channel: Channel, read: int, sent: int) -> None:
-        """Judge only now: a network that stands still holds back the confirms and this answer."""
+        """Judge only now: a stalled network holds back the confirms and this answer."""
         if not channel.is_open:
             return
         patience_s = self._patience * SILENT_S
-        if overdue := self._unconfirmed(below=read):
+        if lost := self._unconfirmed(below=read):
             self.link.warn(
                 f"the broker has not confirmed a message for {patience_s:.0f} s, so it is sent "
-                f"again (to {' '.join(overdue.route).strip()})"
+                f"again (to {' '.join(lost.route).strip()})"
             )
             self._patience = min(2 * self._patience, _MOST_PATIENCE)
             self.restart()

@@ -87,7 +87,7 @@ class ModelReceiver:
 
     @property
     def progress(self) -> TransferProgress | None:
-        """How far the present download is; None if there is none, or if it stands still."""
+        """How far the present download is; None if there is none, or if it has stalled."""
         fetch = self._fetch
         if fetch is None or fetch.notice is None or fetch.download.is_gone:
             return None
@@ -95,7 +95,7 @@ class ModelReceiver:
 
     @property
     def furthest(self) -> int:
-        """As ``TransferProgress.furthest``. It stays when a download stands still."""
+        """As ``TransferProgress.furthest``. It stays when a download stalls."""
         meter = self._meter
         return meter.furthest if meter else 0
 

@@ -36,7 +36,7 @@ class Upload:
             except _StoodStill:
                 # With a slow network or a speed limit, a few parts may have needed all that time.
                 longest = max(longest // 4, MIN_PART_BYTES)
-                self._publisher.link.inform("an upload has stood still for long, and starts again")
+                self._publisher.link.inform("an upload has stalled for long, and starts again")
             self.meter = TransferMeter("uploading", self._update.size, self.meter)
             self._moved_at = None
 

@@ -91,12 +91,12 @@ def test_a_round_goes_on_without_a_rejected_update(flaw: dict[str, Any]) -> None
 
 def test_a_failure_after_the_deadline_ends_the_clients_new_turn_once() -> None:
     driver = Driver(task={"clients": 1}, participation={"assignment_deadline_s": 3.0})
-    overdue = driver.turn()
+    timed_out = driver.turn()
     assert driver.assigned(driver.wait(4.0))
     # The only client is tried again, and a copy of the same failure costs it no further try
-    assert driver.assigned(driver.give(failure(overdue)))
+    assert driver.assigned(driver.give(failure(timed_out)))
     for _ in range(5):
-        assert not driver.assigned(driver.give(failure(overdue)))
+        assert not driver.assigned(driver.give(failure(timed_out)))
     assert none(Finish, driver.log)
 
 

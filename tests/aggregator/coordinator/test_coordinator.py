@@ -669,7 +669,7 @@ def test_a_turn_names_the_state_that_goes_with_what_was_folded_of_its_client() -
 
 
 def test_of_two_turns_that_went_on_from_one_state_only_the_first_to_arrive_counts() -> None:
-    # Given a client whose turn is overdue, and whose next one is folded
+    # Given a client whose turn has timed out, and whose next one is folded
     driver = Driver(
         **{**SCAFFOLD, "task": {"clients": 1}, "aggregation": {"strategy": "scaffold"}},
         participation={"assignment_deadline_s": 5},
@@ -679,7 +679,7 @@ def test_of_two_turns_that_went_on_from_one_state_only_the_first_to_arrive_count
     (prompt,) = driver.assigned(driver.wait(6))
     assert prompt.after == ""
     driver.give(to=prompt, tensors=with_control(), after="")
-    # When the overdue one comes after all, it changes nothing
+    # When the first one comes after all, it changes nothing
     effects = driver.give(to=late, tensors=with_control(), base_version=0, after="")
     assert only(Reject, effects).reason == "superseded"
     assert list(driver.open.values())[-1].after == state_name("", prompt.turn, 0)

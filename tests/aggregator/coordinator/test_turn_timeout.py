@@ -55,7 +55,7 @@ def test_a_lost_turn_costs_as_much_as_a_few_turns_and_not_ten_minutes() -> None:
     driver.now += 4
     for _ in range(5):
         effects = driver.give()
-    # Then the sixth, which brings nothing, is overdue after three times as long
+    # Then the sixth, which brings nothing, times out after three times as long
     assert only(Assign, effects).expires_s == 12
     assert none(RecordDropouts, driver.wait(7.9))
     dropped = driver.wait(0.2)

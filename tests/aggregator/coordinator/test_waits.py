@@ -12,7 +12,7 @@ from fluffle.aggregator.observers.live_status import StatusObserver
 from fluffle.aggregator.verify import verify
 from fluffle.monitor.stall_diagnosis import why_it_waits
 from fluffle.schemas import UserError
-from fluffle.schemas.wire.stall_header import StallReport
+from fluffle.schemas.wire.pause_header import PauseReport
 from tests.aggregator.all_orders import ENDING, SETTINGS, explore
 from tests.aggregator.coordinator.driver import Driver, none, only
 from tests.aggregator.scripted_sites import SiteFederation
@@ -131,7 +131,7 @@ def test_reports_that_are_rounded_and_delayed_show_no_progress(seed):
     known = hang_detection.HangDetector()
     known.answered("c", 2.0, now=0.0)
     for sent_s in accumulate(rng.uniform(5, 5.1) for _ in range(100)):
-        limit = known.limit_after("c", sent_s + rng.uniform(0, 4), StallReport(int(sent_s)), 30)
+        limit = known.limit_after("c", sent_s + rng.uniform(0, 4), PauseReport(int(sent_s)), 30)
         assert 30 <= limit < 35
 
 
@@ -158,8 +158,8 @@ def test_sites_whose_work_ends_at_the_same_moment_are_not_absent(tmp_path):
 
 def test_progress_that_never_ends_is_awaited_for_a_week():
     limits = hang_detection.HangDetector()
-    limits.limit_after("c", 0.0, StallReport(0, True), 30)
-    assert limits.limit_after("c", 1e7, StallReport(0, True), 30) == 7 * 24 * HOUR
+    limits.limit_after("c", 0.0, PauseReport(0, True), 30)
+    assert limits.limit_after("c", 1e7, PauseReport(0, True), 30) == 7 * 24 * HOUR
 
 
 def test_a_site_that_crashes_in_each_training_and_restarts_is_given_up(tmp_path, said):
@@ -253,8 +253,8 @@ def test_a_turn_that_hangs_is_a_dropout_although_its_worker_reports_it():
     hung = driver.turn()
     dropped = []
     for still_s in range(0, 1260, 60):
-        stall_report = StallReport(still_s, has_steps=True)
-        driver.take(driver.coordinator.on_report(hung.client, driver.now, stall_report))
+        pause_report = PauseReport(still_s, has_steps=True)
+        driver.take(driver.coordinator.on_report(hung.client, driver.now, pause_report))
         dropped += [e.assignments for e in driver.wait(60) if isinstance(e, RecordDropouts)]
     assert any(hung in turns for turns in dropped)
 
@@ -263,7 +263,7 @@ def test_a_round_waits_for_the_turn_that_a_worker_takes_after_a_failed_one():
     driver = Driver(task={"clients": 3}, participation={"mode": "cohort"})
     driver.give()
     slow = driver.turn()
-    driver.take(driver.coordinator.on_report(slow.client, driver.now, StallReport(0)))
+    driver.take(driver.coordinator.on_report(slow.client, driver.now, PauseReport(0)))
     driver.wait(60)
     assert none(MakeVersion, driver.give(to=slow, examples=0) + driver.wait(3))
     assert only(MakeVersion, driver.give()).closed_by == "failures"
@@ -283,8 +283,8 @@ def test_a_pooled_client_gets_no_turn_while_its_training_hangs(mode, ending):
         clients = set()
         for _ in range(seconds // 60):
             if is_reported:
-                stall_report = StallReport(int(driver.now), has_steps=True)
-                driver.take(coordinator.on_report(hung.client, driver.now, stall_report))
+                pause_report = PauseReport(int(driver.now), has_steps=True)
+                driver.take(coordinator.on_report(hung.client, driver.now, pause_report))
             for _ in range(12):
                 turns = [turn for turn, _ in coordinator.turns.open.values() if turn != hung]
                 clients |= {turn.client for turn in turns}
@@ -294,7 +294,7 @@ def test_a_pooled_client_gets_no_turn_while_its_training_hangs(mode, ending):
         return clients
 
     assert hung.client not in goes_on(1500, is_reported=True)
-    assert hung.client in coordinator.roster.among("hung")
+    assert hung.client in coordinator.roster.among("quarantined")
     version = coordinator.version
     assert len(goes_on(60, is_reported=True)) == 3
     assert coordinator.version >= version + 10

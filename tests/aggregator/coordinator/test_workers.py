@@ -1,4 +1,4 @@
-"""Turns that are overdue or have failed go to other workers."""
+"""Turns that have timed out or have failed go to other workers."""
 
 from __future__ import annotations
 

@@ -12,7 +12,7 @@ from typing import Any
 from fluffle.config.python_arguments import resolve
 from fluffle.schemas import Plan
 from fluffle.schemas.hang_timeout import FIRST_WARNING_S
-from fluffle.schemas.wire.stall_header import StallReport
+from fluffle.schemas.wire.pause_header import PauseReport
 from fluffle.worker.engines.registry import make_trainer
 from fluffle.worker.services.hang_watchdog import HangWatchdog, WarningTimeout
 from fluffle.worker.training.interface import Job
@@ -113,10 +113,10 @@ def hanging(folder: Path, work: Any) -> Iterator[tuple[HangWatchdog, list[float]
     finally:
         (folder / "hang").unlink()
         thread.join()
-    assert watches[0].look(None) == StallReport(0, has_steps=False)
+    assert watches[0].look(None) == PauseReport(0, has_steps=False)
 
 
-def look_later(watch: HangWatchdog, now: list[float]) -> StallReport:
+def look_later(watch: HangWatchdog, now: list[float]) -> PauseReport:
     watch.look(None)
     now[0] += FIRST_WARNING_S
     return watch.look(None)
@@ -134,7 +134,7 @@ def check_hang(tmp_path: Path, said: list[str], kind: str, measures: bool) -> No
     # When its third batch hangs
     with hanging(tmp_path, work) as (watch, now):
         # Then the work stands still, and the log says where
-        assert look_later(watch, now) == StallReport(int(FIRST_WARNING_S), has_steps=True)
+        assert look_later(watch, now) == PauseReport(int(FIRST_WARNING_S), has_steps=True)
         assert "at step 2" in said[-1] or "at step 3" in said[-1]
         assert "mine.py:" in said[-1]
         assert "(read_batch)" in said[-1]

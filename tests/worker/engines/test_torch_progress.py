@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from fluffle.schemas.hang_timeout import FIRST_WARNING_S
-from fluffle.schemas.wire.stall_header import StallReport
+from fluffle.schemas.wire.pause_header import PauseReport
 from fluffle.worker.services.slot_processes import ProcessTrainer, SlotProcesses
 from tests.worker.engines.hangs import JOB, check_hang, hanging, look_later, plan_of
 
@@ -31,4 +31,4 @@ def test_a_slot_sees_the_steps_of_its_process(tmp_path: Path) -> None:
         base = trainer.initial()
         trainer.train(base, JOB)
         with hanging(tmp_path, lambda: trainer.train(base, JOB)) as (watch, now):
-            assert look_later(watch, now) == StallReport(int(FIRST_WARNING_S), has_steps=True)
+            assert look_later(watch, now) == PauseReport(int(FIRST_WARNING_S), has_steps=True)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from fluffle.broker.transfer_meter import TransferMeter
 from fluffle.schemas.hang_timeout import FIRST_WARNING_S
-from fluffle.schemas.wire.stall_header import StallReport
+from fluffle.schemas.wire.pause_header import PauseReport
 from fluffle.schemas.wire.transfer_progress import TransferProgress
 from fluffle.worker.services.hang_watchdog import HangWatchdog, WarningTimeout
 from fluffle.worker.training.progress import (
@@ -27,7 +27,7 @@ class Watched:
         )
         self.watch.look(None)
 
-    def after(self, seconds: float, transfer: TransferProgress | None = None) -> StallReport:
+    def after(self, seconds: float, transfer: TransferProgress | None = None) -> PauseReport:
         self.now += seconds
         return self.watch.look(transfer)
 
@@ -35,20 +35,20 @@ class Watched:
 def test_further_steps_are_expected_only_inside_a_loop_whose_steps_are_short() -> None:
     with track_progress() as work_progress:
         watched = Watched(work_progress)
-        assert watched.after(200) == StallReport(200)
+        assert watched.after(200) == PauseReport(200)
         with count_steps(Steps()) as steps:
             batches = steps.of(range(9))
             next(batches)
-            assert watched.after(5) == StallReport(0)
+            assert watched.after(5) == PauseReport(0)
             next(batches)
-            assert watched.after(5) == StallReport(0, has_steps=True)
-            assert watched.after(200) == StallReport(200, has_steps=True)
+            assert watched.after(5) == PauseReport(0, has_steps=True)
+            assert watched.after(200) == PauseReport(200, has_steps=True)
             next(batches)
-            assert watched.after(5) == StallReport(0)
+            assert watched.after(5) == PauseReport(0)
         with count_steps(lambda: 2):
-            assert watched.after(5) == StallReport(0, has_steps=True)
-        assert watched.after(5) == StallReport(0)
-        assert watched.watch.without_computation() == StallReport(int(watched.now))
+            assert watched.after(5) == PauseReport(0, has_steps=True)
+        assert watched.after(5) == PauseReport(0)
+        assert watched.watch.without_computation() == PauseReport(int(watched.now))
 
 
 def test_a_transfer_that_begins_again_moves_only_beyond_its_earlier_bytes() -> None:
@@ -105,4 +105,4 @@ def test_the_log_warns_of_a_long_pause_again_when_it_has_doubled(said: list[str]
     for line, seconds in zip(said, (60, 120, 125), strict=True):
         assert "version 7" in line
         assert f"{seconds} s" in line
-    assert not second.watch.standstill
+    assert not second.watch.hang

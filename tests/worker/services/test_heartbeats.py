@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from fluffle.schemas.hang_timeout import FIRST_WARNING_S
-from fluffle.schemas.wire.stall_header import StallReport
+from fluffle.schemas.wire.pause_header import PauseReport
 from fluffle.schemas.wire.transfer_progress import TransferProgress
 from fluffle.worker.services.heartbeats import AGAIN_S, LONG_S, Heartbeats, LongTraining
 from fluffle.worker.training.progress import WorkPhase, begin_phase
@@ -17,7 +17,7 @@ def test_a_turn_without_its_model_is_told_only_during_a_transfer() -> None:
         now[0] = LONG_S
         assert at_work.news() == []
         assert at_work.news(TransferProgress("downloading", 1, 9, 9)) == [
-            LongTraining("7", StallReport(0))
+            LongTraining("7", PauseReport(0))
         ]
 
 
@@ -31,11 +31,11 @@ def test_only_trainings_that_take_long_are_told_and_not_again_at_once() -> None:
         # Then they are told once they have taken long, and again much later
         assert at_work.news() == []
         now = LONG_S
-        assert at_work.news() == [LongTraining("7", StallReport(0))] * 2
+        assert at_work.news() == [LongTraining("7", PauseReport(0))] * 2
         now = AGAIN_S
         assert at_work.news() == []
         now = AGAIN_S + LONG_S
-        assert at_work.news() == [LongTraining("7", StallReport(int(AGAIN_S)))] * 2
+        assert at_work.news() == [LongTraining("7", PauseReport(int(AGAIN_S)))] * 2
     # And a worker that has nothing to tell says that it is there
     assert at_work.news() == []
     now += AGAIN_S

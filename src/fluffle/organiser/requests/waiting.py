@@ -15,7 +15,7 @@ from typing import Literal
 
 from fluffle.aggregator.coordinator.hang_detection import MOST_STARTS, HangDetector
 from fluffle.schemas.study.requests import PROGRESS_EVERY_S, Answer, Progress
-from fluffle.schemas.wire.stall_header import StallReport
+from fluffle.schemas.wire.pause_header import PauseReport
 
 #: A site that has reported may be silent for at least so many seconds.
 SILENT_S = 4 * PROGRESS_EVERY_S
@@ -52,8 +52,8 @@ class SiteWait:
         elif is_current:
             self.state = reply.state
             self._silent_at = now + max(self._wait_s, SILENT_S)
-            stall = StallReport(reply.still_s, reply.has_steps)
-            self._hung_at = self._hangs.limit_after("site", now, stall, SILENT_S)
+            pause = PauseReport(reply.still_s, reply.has_steps)
+            self._hung_at = self._hangs.limit_after("site", now, pause, SILENT_S)
 
     def next_step(self, now: float) -> Literal["ask", "wait", "answered", "silent", "hung"]:
         """Returns what the organiser does now, or why its wait is over."""

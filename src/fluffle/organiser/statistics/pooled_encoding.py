@@ -59,7 +59,7 @@ def is_encoded(pooled: PooledStatistics) -> bool:
 
 def _may_have_gaps(column: PooledColumn) -> bool:
     """A mark that is never 1 does no harm, but a missing one hides a column that a site lacks."""
-    return bool(column.missing.count or column.silent_sites)
+    return bool(column.missing.count or column.withheld_at)
 
 
 def _to_learn(column: PooledColumn) -> set[str]:

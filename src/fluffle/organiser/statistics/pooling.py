@@ -49,7 +49,7 @@ class PooledColumn:
     spreads: dict[str, Spread]
 
     @property
-    def silent_sites(self) -> list[str]:
+    def withheld_at(self) -> list[str]:
         """The sites that tell nothing about the column. An answer does not show whether too few
         examples have a value, or whether the policy keeps the column back.
         """
@@ -99,9 +99,9 @@ class PooledStatistics:
             )
         for column in self.columns:
             yield from map(str, outliers(column.name, _summaries(column)))
-            if 0 < len(column.silent_sites) < len(column.by_site):
+            if 0 < len(column.withheld_at) < len(column.by_site):
                 yield (
-                    f"{column.name} is withheld at {', '.join(column.silent_sites)}: it is almost "
+                    f"{column.name} is withheld at {', '.join(column.withheld_at)}: it is almost "
                     "always empty there, or the policy does not let it leave."
                 )
 

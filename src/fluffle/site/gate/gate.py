@@ -61,8 +61,8 @@ from fluffle.schemas.study.letters import Letter
 from fluffle.schemas.study.proposals import TOO_FEW
 from fluffle.schemas.study.requests import Progress, Request
 from fluffle.schemas.wire.headers import EVALUATION_FIELDS, FACTS
+from fluffle.schemas.wire.pause_header import PauseReport
 from fluffle.schemas.wire.refusal_codes import RefusalCode
-from fluffle.schemas.wire.stall_header import StallReport
 from fluffle.schemas.wire.transfer_progress import QUEUED, TransferProgress
 from fluffle.site.audit_log import AuditLog, texts_in
 from fluffle.site.gate.budgets import Budgets
@@ -428,15 +428,15 @@ class Gate:
     def report(
         self,
         event: Event,
-        stall_report: StallReport,
-        of_transfers: StallReport,
+        pause_report: PauseReport,
+        of_transfers: PauseReport,
         is_logged: bool,
         is_queued: bool = False,
     ) -> bool:
         """Send an event that repeats during a training; returns whether it was sent. Any thread may
         call this method.
 
-        of_transfers: replaces ``stall_report`` under a privacy budget, which does not cover pauses
+        of_transfers: replaces ``pause_report`` under a privacy budget, which does not cover pauses
         that depend on the data. The aggregator could work it out from the times of the reports.
         is_logged: whether the audit log has the one line that stands for all repetitions.
         is_queued: whether the training waits for its job. That, too, can follow from the data.
@@ -446,7 +446,7 @@ class Gate:
             return False
         tells_pauses = not self._policy.has_privacy_budget
         progress = QUEUED if is_queued and tells_pauses else self.progress()
-        headers = (stall_report if tells_pauses else of_transfers).headers()
+        headers = (pause_report if tells_pauses else of_transfers).headers()
         envelope = Envelope.of(event, headers | (progress.headers() if progress else {}))
         if not is_logged:
             self._log("event", envelope, repeats=True, tells_pauses=tells_pauses)

@@ -146,7 +146,7 @@ class Eligibility:
         if model.plan.keeps_with_server and model.state_of(self._client) is None:
             return (
                 "clients keep a state that depends on which updates the aggregator "
-                "has counted. This aggregator does not name the state: the organiser must upgrade."
+                "has counted. The aggregator names no state for this site. Tell the organiser."
             )
         return self._gate.objection_to(model)
 
@@ -180,7 +180,7 @@ class Eligibility:
         """Tell a leader why this site sends no updates: for its log, and for the ledger."""
         is_new = self._machine.decline(model, why)
         refusal = Refusal.of(why)
-        # A further attempt shows that the run stands still, perhaps because the event was lost.
+        # A further attempt shows that the run has stalled, perhaps because the event was lost.
         if is_new or (model.attempt and refusal is not Refusal.OTHER):
             event = SiteEvent(run=model.run, kind="unable", worker=self._client, reason=why)
             envelope = Envelope.of(event, code.headers())

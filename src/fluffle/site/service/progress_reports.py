@@ -10,7 +10,7 @@ from contextlib import contextmanager, suppress
 from fluffle.broker import Closed, Envelope
 from fluffle.schemas import Event, RunStamp, UserError
 from fluffle.schemas.hang_timeout import FIRST_WAIT_S, SITE_WARNING_S
-from fluffle.schemas.wire.stall_header import StallReport
+from fluffle.schemas.wire.pause_header import PauseReport
 from fluffle.site.gate.gate import Gate
 from fluffle.worker.services.hang_watchdog import HangWatchdog, WarningTimeout
 from fluffle.worker.services.heartbeats import LONG_S, OFTEN_S
@@ -31,7 +31,7 @@ class ProgressReporter:
         self, gate: Gate, client: str, stop: threading.Event, abandon: Callable[[], None]
     ) -> None:
         """stop: set when the site should stop.
-        abandon: called in another thread if the site should stop, but its work stands still.
+        abandon: called in another thread if the site should stop, but its work hangs.
         """
         self._gate = gate
         self._client = client
@@ -41,13 +41,13 @@ class ProgressReporter:
         self._patience = WarningTimeout(SITE_WARNING_S, _REMEDY)
         self._watch: HangWatchdog | None = None
         #: What the last look at the present work has shown. For any thread.
-        self.stall_report: StallReport | None = None
+        self.pause_report: PauseReport | None = None
 
     @property
-    def standstill(self) -> str:
-        """As ``HangWatchdog.standstill``."""
+    def hang(self) -> str:
+        """As ``HangWatchdog.hang``."""
         watch = self._watch
-        return watch.standstill if watch else ""
+        return watch.hang if watch else ""
 
     @property
     def is_queued(self) -> bool:
@@ -88,7 +88,7 @@ class ProgressReporter:
                 done.set()
                 thread.join()
                 watch.end()
-                self.stall_report = None
+                self.pause_report = None
 
     def name_version(self, version: int) -> None:
         """Name this version in the log, because a download may bring a newer one."""
@@ -104,14 +104,14 @@ class ProgressReporter:
         while not done.wait(pause_s):
             pause_s = OFTEN_S
             transfer = self._gate.progress()
-            stall_report = self.stall_report = watch.look(transfer)
-            if watch.standstill and self._stop.is_set():
+            pause_report = self.pause_report = watch.look(transfer)
+            if watch.hang and self._stop.is_set():
                 self._leave(run)
                 return
-            reports = [stall_report, watch.without_computation()]
+            reports = [pause_report, watch.without_computation()]
             if is_request:  # the aggregator would compare its pauses with those of trainings
-                reports = [StallReport(0) if one.seconds < FIRST_WAIT_S else one for one in reports]
-            # A download that stands still is no work, so that a lost model is published again.
+                reports = [PauseReport(0) if one.seconds < FIRST_WAIT_S else one for one in reports]
+            # A stalled download is no work, so that a lost model is published again.
             if run and (
                 is_request or watch.work_progress.phase is not WorkPhase.DOWNLOAD or transfer
             ):

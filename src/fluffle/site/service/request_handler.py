@@ -25,9 +25,9 @@ from fluffle.broker import Closed
 from fluffle.schemas import GlobalModel, RunStamp, UserError
 from fluffle.schemas.hang_timeout import LONGEST_S
 from fluffle.schemas.study.requests import PROGRESS_EVERY_S, Answer, Progress, Request
+from fluffle.schemas.wire.pause_header import PauseReport
 from fluffle.schemas.wire.protocol import Mismatch
 from fluffle.schemas.wire.refusal_codes import RefusalCode
-from fluffle.schemas.wire.stall_header import StallReport
 from fluffle.site.gate.content_checks import Withheld, withhold_if
 from fluffle.site.measurements.data_statistics import StatisticsWithheld
 from fluffle.site.service.context import SiteContext, code_of_choice
@@ -215,13 +215,13 @@ class RequestHandler:
             told = {key: told.get(key, (now, now, "")) for key in requests}
             for key, request in requests.items():
                 first, last, state = told[key]
-                stall = self._reports.stall_report or StallReport(int(now - first))
+                pause = self._reports.pause_report or PauseReport(int(now - first))
                 progress = Progress(
                     request_id=request.id,
                     asked_at=request.sent_at,
                     state="at work" if at_work and at_work.id == request.id else "queued",
-                    still_s=stall.seconds,
-                    has_steps=stall.has_steps,
+                    still_s=pause.seconds,
+                    has_steps=pause.has_steps,
                 )
                 # An idle site takes a new request before the next look.
                 is_early = progress.state == "queued" and now == first

@@ -137,8 +137,8 @@ class SiteService(Service):
             return WorkPhase.QUEUE.value
         request = self._requests.at_work
         activity = f"computes the {request.subject}" if request else self._machine.activity
-        if standstill := self._reports.standstill:
-            return f"{activity}, but {standstill}"
+        if hang := self._reports.hang:
+            return f"{activity}, but {hang}"
         closed = self._gate.why_closed
         return f"waits, because {closed}" if closed else activity
 

@@ -9,12 +9,12 @@ import re
 from collections.abc import Mapping
 from typing import NamedTuple, Self
 
-from fluffle.schemas.wire.headers import STILL
+from fluffle.schemas.wire.headers import PAUSE
 
 _FORMAT = re.compile(r"([0-9]{1,9})( steps)?")
 
 
-class StallReport(NamedTuple):
+class PauseReport(NamedTuple):
     """What a worker or site knows about the progress of one training."""
 
     #: The time since the last step or new byte, or else since the work began.
@@ -25,9 +25,9 @@ class StallReport(NamedTuple):
     @classmethod
     def of(cls, headers: Mapping[str, int | str]) -> Self | None:
         """Read an event's headers. Returns None if its sender tells nothing about its progress."""
-        found = _FORMAT.fullmatch(str(headers.get(STILL, "")))
+        found = _FORMAT.fullmatch(str(headers.get(PAUSE, "")))
         return cls(int(found[1]), bool(found[2])) if found else None
 
     def headers(self) -> dict[str, int | str]:
         """Returns the header that ``of`` reads."""
-        return {STILL: f"{self.seconds} steps" if self.has_steps else str(self.seconds)}
+        return {PAUSE: f"{self.seconds} steps" if self.has_steps else str(self.seconds)}
