@@ -1,4 +1,11 @@
-"""`[privacy]`: central differential privacy for clients."""
+"""`[privacy]`: central differential privacy for clients.
+
+With ``noise = "seeded"``, the ledger has the secret from which the noise is computed. To delete it
+after the run, run the command below, and then delete ``ledger.sha256``, because the ledger has
+changed. Backups keep the secret::
+
+    sqlite3 RUN/ledger.sqlite "PRAGMA secure_delete = ON; DELETE FROM meta WHERE key = 'noise_seed'"
+"""
 
 from __future__ import annotations
 

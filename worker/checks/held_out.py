@@ -1,4 +1,10 @@
-"""Before a run, finds the reasons why its held-out examples would give a misleading result."""
+"""Before a run, finds the reasons why its held-out examples would give a misleading result.
+
+In a PyTorch ``Dataset`` that lists its labels or has no single label, Fluffle finds a copy of an
+example only if a ``Subset``, a ``ConcatDataset`` or the paths of an ``ImageFolder`` show it. To
+find training examples among the test examples, it also compares the stored arrays or Hugging Face
+rows, up to 1 GB or 500,000 cells.
+"""
 
 from __future__ import annotations
 

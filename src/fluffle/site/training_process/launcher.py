@@ -1,4 +1,9 @@
-"""Starts a site's child as ``site.toml`` and the policy say."""
+"""Starts a site's child as ``site.toml`` and the policy say.
+
+A launcher's time in a queue does not count towards the policy's ``time_limit_s``. A request for
+statistics needs a job, too, and a site that stops cancels its job. If the organiser abandons a run
+without ending it, the child stays until the next run, a withdrawal, or a restart of the site.
+"""
 
 from __future__ import annotations
 
