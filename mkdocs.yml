@@ -47,7 +47,6 @@ validation:
 nav:
   - Home: index.md
   - Install: install.md
-  - Questions and answers: questions.md
   - Tutorial:
       - tutorial/1-first-model.md
       - tutorial/2-slow-clients.md

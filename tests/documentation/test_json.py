@@ -1,4 +1,4 @@
-"""Every command with ``--json`` has its keys on docs/results.md."""
+"""Every command with ``--json`` has its keys on docs/reference/index.md."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from fluffle.commands.app import app
 from tests.docs import reference, text_of
 from tests.runs import write_run
 
-PAGE = "docs/results.md"
+PAGE = "docs/reference/index.md"
 
 
 def listed(table: str) -> dict[str, str]:
