@@ -46,7 +46,7 @@ class Place:
 
     @property
     def scopes(self) -> list[str]:
-        """As docs/security.md has them."""
+        """As the module ``oauth_token`` has them."""
         mine, shared = f"{self._federation}.worker.{SITE}.*", ("latest-model", "global-model")
         return [
             *(f"{right}:%2F/{mine}" for right in ("configure", "write", "read")),

@@ -4,6 +4,23 @@
 RabbitMQ's plugin rabbitmq_auth_backend_oauth2 accepts a token as the password. This module checks
 no signature and makes no decision, because only the broker can judge a token. The claims have only
 one use: to explain problems before the training.
+
+A token's scopes are the user's rights. The site ``hospital-7`` needs these, where ``%2F`` is the
+virtual host::
+
+    rabbitmq.configure:%2F/fluffle.worker.hospital-7.*
+    rabbitmq.write:%2F/fluffle.worker.hospital-7.*
+    rabbitmq.write:%2F/fluffle.submit
+    rabbitmq.read:%2F/fluffle.worker.hospital-7.*
+    rabbitmq.read:%2F/fluffle.latest-model
+    rabbitmq.read:%2F/fluffle.model-parts
+    rabbitmq.read:%2F/fluffle.global-model
+    rabbitmq.read:%2F/fluffle.to-sites
+
+For an ordinary worker, write ``worker-*`` instead of ``hospital-7.*``, leave out ``to-sites``, and
+add ``read`` for ``fluffle.assignments`` and ``fluffle.turn-parts``. For the states of clients, add
+``read`` for ``fluffle.states``, and all three rights for ``fluffle.states.worker-*``. An aggregator
+needs all three rights for ``fluffle.*``.
 """
 
 from __future__ import annotations

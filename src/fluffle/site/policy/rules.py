@@ -83,6 +83,9 @@ use them to reveal an example. The number of examples, whether it reaches min_co
 the times of updates are not protected. Neither is what [evaluation], [statistics] and
 [patient_table] share.
 
+With ``min_per_cell``, a count is withheld if it, or the rest of its total, is above 0 but below
+this number of patients. The key does not limit the task's own metrics, such as the accuracy.
+
 With [patient_table], the ``noise`` of [statistics] must be 1 or more.
 """
 
