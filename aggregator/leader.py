@@ -43,7 +43,7 @@ from fluffle.aggregator.coordinator.effects import (
     SkipFailure,
     Unmask,
 )
-from fluffle.aggregator.coordinator.rejection_groups import OF_THEIR_TIME, REASONS
+from fluffle.aggregator.coordinator.rejection_groups import OF_THEIR_TIME
 from fluffle.aggregator.disk_space import space_for_updates
 from fluffle.aggregator.ledger.facts.totals import Traffic
 from fluffle.aggregator.ledger.writer import Ledger
@@ -80,6 +80,7 @@ from fluffle.schemas.tensors import spec
 from fluffle.schemas.wire.field_types import is_site
 from fluffle.schemas.wire.headers import COPY, EVERYBODY, MAX_DELIVERIES, ONLY_FOR, PASSED, RETURNED
 from fluffle.schemas.wire.protocol import REFUSES_PROTOCOL
+from fluffle.schemas.wire.rejection_reasons import REASONS
 from fluffle.schemas.wire.worker_news import MAX_ENTRIES, worker_key
 
 _log = logging.getLogger(__name__)

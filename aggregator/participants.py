@@ -19,7 +19,6 @@ from fluffle.aggregator.coordinator.effects import (
     NoteSpeculation,
     RecordDeparture,
 )
-from fluffle.aggregator.coordinator.rejection_groups import REASONS
 from fluffle.aggregator.ledger.experiment_and_environment import MAX_DEVICE_NAME, record_device
 from fluffle.aggregator.ledger.facts.site_verdicts import newest_verdicts
 from fluffle.aggregator.ledger.writer import Ledger
@@ -49,6 +48,7 @@ from fluffle.schemas.wire.headers import (
 )
 from fluffle.schemas.wire.pause_header import PauseReport
 from fluffle.schemas.wire.protocol import RELEASE
+from fluffle.schemas.wire.rejection_reasons import REASONS
 from fluffle.schemas.wire.transfer_progress import TransferProgress
 from fluffle.schemas.wire.verdict_headers import (
     answered_header,

@@ -15,13 +15,14 @@ from fluffle.aggregator.leader import Leader
 from fluffle.aggregator.ledger.corruption_checks import diagnose_damage
 from fluffle.aggregator.ledger.disk import explain_write_errors
 from fluffle.aggregator.ledger.experiment_and_environment import write_record
-from fluffle.aggregator.ledger.facts.epsilon import INITIAL_CAVEAT, noise_of, require_accounting
+from fluffle.aggregator.ledger.facts.epsilon import INITIAL_CAVEAT, noise_of
 from fluffle.aggregator.ledger.facts.totals import Traffic
 from fluffle.aggregator.ledger.provenance import stages_of, write_provenance
 from fluffle.aggregator.ledger.rollback import first_weights
 from fluffle.aggregator.ledger.rollback_versions import max_older_versions
 from fluffle.aggregator.ledger.view import read_run_meta
-from fluffle.aggregator.ledger.writer import Ledger, StaleLeader
+from fluffle.aggregator.ledger.weights_store import StaleLeader
+from fluffle.aggregator.ledger.writer import Ledger
 from fluffle.aggregator.observers.base import Observer
 from fluffle.aggregator.observers.presence import Presence
 from fluffle.aggregator.replication.replica import Replica
@@ -34,6 +35,7 @@ from fluffle.broker import AggregatorPort, Closed, Envelope, LeadershipLost
 from fluffle.schemas import GlobalModel, MayPass, Plan, RunStamp, UserError
 from fluffle.schemas.earlier import is_legacy_record
 from fluffle.schemas.messages import model_order
+from fluffle.schemas.privacy_accounting import require_accounting
 from fluffle.schemas.tables.training import ENGINE_NAMES
 
 _log = logging.getLogger(__name__)

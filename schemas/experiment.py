@@ -19,12 +19,7 @@ from fluffle.schemas.consistency import check_consistent
 from fluffle.schemas.earlier import upgrade_tables
 from fluffle.schemas.settings import (
     BY_RESULTS,
-    AdmissionTable,
-    CostTable,
-    EvaluationTable,
-    ExperimentTable,
     Settings,
-    TransferTable,
 )
 from fluffle.schemas.table_base import (
     STORED,
@@ -37,18 +32,6 @@ from fluffle.schemas.tables.aggregation import (
 )
 from fluffle.schemas.tables.dp_sgd import with_private_optimizer
 from fluffle.schemas.tables.task_and_partition import VALIDATION
-
-# Pickles of earlier releases name the tables by this module.
-__all__ = [
-    "BY_RESULTS",
-    "AdmissionTable",
-    "CostTable",
-    "EvaluationTable",
-    "Experiment",
-    "ExperimentTable",
-    "TransferTable",
-    "log",
-]
 
 #: Warns of keys without an effect.
 log = logging.getLogger(__name__)

@@ -7,7 +7,8 @@ from typing import Annotated, Literal
 
 from pydantic import Field, PrivateAttr, field_validator
 
-from fluffle.schemas.experiment import EvaluationTable, Experiment
+from fluffle.schemas.experiment import Experiment
+from fluffle.schemas.settings import EvaluationTable
 from fluffle.schemas.table_base import PlanTable, Range
 from fluffle.schemas.tables.algorithms import Asks, clients_keep_state, implied_algorithm
 from fluffle.schemas.tables.devices import DevicesTable
@@ -63,8 +64,7 @@ class Plan(PlanTable):
     _data: Path | None = PrivateAttr(None)
     _run: RunTask | None = PrivateAttr(None)
     _task_seed: int | None = PrivateAttr(None)
-    #: It has no default, because the pickles of earlier releases would lack it anyway.
-    _deals_patients: bool = PrivateAttr()
+    _deals_patients: bool = PrivateAttr(False)
 
     @property
     def task_seed(self) -> int:
@@ -80,7 +80,7 @@ class Plan(PlanTable):
     @property
     def deals_patients(self) -> bool:
         """Whether the partition gives whole patients to the simulated clients."""
-        return bool(self.task.clients and (self.dp_sgd or getattr(self, "_deals_patients", False)))
+        return bool(self.task.clients and (self.dp_sgd or self._deals_patients))
 
     def without_dp_sgd(self) -> Plan:
         """Returns this plan without DP-SGD, but with the same examples for each client."""

@@ -55,13 +55,6 @@ class Table(BaseModel):
 
     model_config = ConfigDict(frozen=True, extra="forbid", strict=True)
 
-    def __setstate__(self, state: dict[Any, Any]) -> None:
-        """A pickle of an earlier release lacks the newer keys, so they get their defaults."""
-        super().__setstate__(state)
-        fields = type(self).model_fields
-        for name in fields.keys() - self.__dict__.keys():
-            self.__dict__[name] = fields[name].get_default(call_default_factory=True)
-
     def effective(self, key: str) -> Any:
         """Returns the key's value or, if the key is not set, the value from the table's preset."""
         return getattr(self, key)

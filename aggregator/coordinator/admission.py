@@ -18,7 +18,7 @@ from fluffle.aggregator.coordinator.effects import ResumeState, UpdateRecord
 from fluffle.aggregator.coordinator.lora_ranks import pad_to_full_rank
 from fluffle.aggregator.coordinator.norms import all_finite, norms_of
 from fluffle.aggregator.coordinator.outliers import OutlierDetector
-from fluffle.aggregator.coordinator.rejection_groups import REASONS, UNUSED
+from fluffle.aggregator.coordinator.rejection_groups import UNUSED
 from fluffle.aggregator.coordinator.turns import Turns
 from fluffle.aggregator.strategies.extras import with_extras
 from fluffle.base.checkpoint_fields import saved_fields
@@ -40,6 +40,7 @@ from fluffle.schemas.tables.update_steps import UpdateStep
 from fluffle.schemas.tensors import Spec, is_float, spec, spec_mismatch
 from fluffle.schemas.weights.extras import extras_in
 from fluffle.schemas.wire.field_types import is_site
+from fluffle.schemas.wire.rejection_reasons import REASONS
 
 #: The name of a tensor: its group, then up to eight parts, because a strategy may add parts.
 _MODEL_NAME = re.compile(r"(trainable|non_trainable)(/[A-Za-z0-9_.-]{1,100}){1,8}")

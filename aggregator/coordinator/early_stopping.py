@@ -17,9 +17,9 @@ from collections.abc import Iterable, Mapping
 from fluffle.aggregator.strategies.evaluation_score import decision_metrics, score_of
 from fluffle.base.checkpoint_fields import saved_fields
 from fluffle.schemas import Evaluation
-from fluffle.schemas.experiment import ExperimentTable
 from fluffle.schemas.metrics.criterion import criterion_of, metric_text
 from fluffle.schemas.metrics.site_metrics import is_mean
+from fluffle.schemas.settings import ExperimentTable
 
 
 class EarlyStopping:

@@ -32,7 +32,7 @@ from fluffle.aggregator.expected_norm import RANDOM_WALK
 from fluffle.aggregator.strategies.arithmetic.summation import Sum
 from fluffle.base.checkpoint_fields import saved_fields
 from fluffle.schemas import Tensors
-from fluffle.schemas.experiment import AdmissionTable
+from fluffle.schemas.settings import AdmissionTable
 from fluffle.schemas.tensors import LIMIT
 
 #: The median covers the updates of the last ``VERSIONS`` versions. With fewer than ``ENOUGH``

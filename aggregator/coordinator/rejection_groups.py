@@ -4,10 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from fluffle.schemas.wire.rejection_reasons import REASONS
-
-__all__ = ["ADVICE", "OF_THEIR_TIME", "OF_THE_MODEL", "OF_THE_TRAINING", "REASONS", "UNUSED"]
-
 #: The ledger stores such an update among the rejected ones, but every healthy run may have some. So
 #: no summary counts it.
 UNUSED = "unused"

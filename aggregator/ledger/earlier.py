@@ -112,11 +112,6 @@ def repeated_defaults(folder: Path) -> dict[str, str] | None:
     return None
 
 
-def repeats_earlier_run(folder: Path) -> bool:
-    """Returns whether a new run repeats a simulation that a release before 0.3.0 has begun."""
-    return repeated_defaults(folder) == {}
-
-
 def unrecorded_stage(folder: Path, code: Path, meta: dict[str, str]) -> ProvenanceStage:
     """0.1.0 and 0.2.0 stored no stages, but copies of strategies, selections and triggers."""
     copies = {file.name: file.read_bytes() for file in sorted(code.glob("*.py"))}

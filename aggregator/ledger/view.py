@@ -252,11 +252,6 @@ def measured_on(ledger: LedgerReader, now: RunFacts) -> str:
     return OF_SITES if newest and is_mean(newest[0][0]) else OF_GLOBAL
 
 
-def work_since(ledger: LedgerReader, before: RunFacts | None) -> dict[str, WorkerTotals]:
-    """Returns the work of each worker since the time of ``before``, by the worker's name."""
-    return add_work(ledger, {}, before.last_update if before else 0)
-
-
 def read_machines(
     ledger: LedgerReader, work: Mapping[str, WorkerTotals] | None = None
 ) -> list[Machine]:

@@ -46,15 +46,13 @@ from fluffle.aggregator.ledger.weights_retention import (
     with_announcement,
     without_announcement,
 )
-from fluffle.aggregator.ledger.weights_store import StaleLeader, WeightsStore, start_hashing
+from fluffle.aggregator.ledger.weights_store import WeightsStore, start_hashing
 from fluffle.aggregator.strategies.base import model_of
 from fluffle.aggregator.strategies.extras import is_built_in
 from fluffle.base.checkpoint_fields import saved_fields
 from fluffle.schemas import Assignment, ClientFailed, Evaluation, Tensors, encode, tensors_sha256
 from fluffle.schemas.codec import Buffer
 from fluffle.schemas.metrics.site_metrics import EVALUATOR, evaluation_set_name
-
-__all__ = ["Ledger", "StaleLeader"]
 
 #: How many rejected messages get their own row, for each reason and sender. Further messages are
 #: only counted. The limit is for each sender, so one sender cannot use up the rows of others.

@@ -15,7 +15,7 @@ from fluffle.aggregator.coordinator.version_decision import Wait
 from fluffle.aggregator.observers.base import Observer
 from fluffle.aggregator.observers.presence import Presence
 from fluffle.aggregator.run_context import RunContext
-from fluffle.base.durations import seconds_unit
+from fluffle.base.durations import human_seconds
 from fluffle.schemas.wire.field_types import is_site
 
 _log = logging.getLogger(__name__)
@@ -119,7 +119,7 @@ class WaitLog(Observer):
         wait = coordinator.wait
         if wait is None or not wait.clients:
             return ""
-        waited = _duration(self._clock() - self._since)
+        waited = human_seconds(self._clock() - self._since)
         text = f"Version {coordinator.version + 1} has waited {waited}"
         text += f" for {self._listed(wait.clients)}.{_BECAUSE.get(wait.reason, '')}"
         return f"{text} {self._end_of(wait)}"
@@ -143,7 +143,7 @@ class WaitLog(Observer):
             return "It has no update, and waits until clients answer."
         if wait.limit == inf or 0 < updates < experiment.min_updates:
             return f"It waits until it has {required_updates(experiment)}, and has {updates}."
-        left = _duration(max(0.0, wait.limit - self._clock()))
+        left = human_seconds(max(0.0, wait.limit - self._clock()))
         if not experiment.awaits_trainings:
             ends = f"The wait ends in {left} at the latest."
         elif wait.reason == "undecided":
@@ -169,7 +169,7 @@ class WaitLog(Observer):
         doing = self._presence.transfer_of(name) or "training"
         pause_s = pauses.pause_s(name, self._clock())
         if state == "hung" or pause_s >= _SHOWN_S:
-            return f"{doing}, no progress for {_duration(pause_s)}"
+            return f"{doing}, no progress for {human_seconds(pause_s)}"
         return doing
 
     def _listed(self, clients: Collection[str]) -> str:
@@ -179,8 +179,3 @@ class WaitLog(Observer):
         ]
         more = f" and {len(clients) - _NAMED} more" if len(clients) > _NAMED else ""
         return ", ".join(named) + more
-
-
-def _duration(seconds: float) -> str:
-    by, unit = seconds_unit(seconds)
-    return f"{seconds / by:.0f} {unit}"

@@ -11,7 +11,6 @@ import math
 from collections.abc import Callable, Iterator
 
 from fluffle.aggregator.coordinator.admission import has_expected_id
-from fluffle.aggregator.coordinator.rejection_groups import REASONS
 from fluffle.aggregator.ledger.provenance import is_led_by_app
 from fluffle.aggregator.ledger.reader import LEDGER, LedgerReader
 from fluffle.aggregator.ledger.wal_check import examine_log
@@ -21,6 +20,7 @@ from fluffle.plugins.registry import TRIGGER
 from fluffle.schemas import ClientUpdate, DecodeError, Experiment, decode
 from fluffle.schemas.consistency.selection_and_trigger import UPDATES, make_built_in
 from fluffle.schemas.tables.participation import separation_of
+from fluffle.schemas.wire.rejection_reasons import REASONS
 
 Check = Callable[[LedgerReader, Experiment], Iterator[str]]
 

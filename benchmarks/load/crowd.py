@@ -19,7 +19,7 @@ from fluffle.worker.engines.runtime import configure
 from fluffle.worker.services.answer_journal import AnswerJournal
 from fluffle.worker.services.client_state_store import ClientStates
 from fluffle.worker.services.shutdown import Shutdown
-from fluffle.worker.services.slot import SlotContext
+from fluffle.worker.services.slot_context import SlotContext
 from fluffle.worker.services.worker import WorkerService
 
 #: How long to wait until all workers have connected, in seconds. A busy machine needs this long.

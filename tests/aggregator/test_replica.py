@@ -14,7 +14,8 @@ from pathlib import Path
 import pytest
 
 from fluffle.aggregator.ledger.change_capture import RecordingConnection
-from fluffle.aggregator.ledger.writer import Ledger, StaleLeader
+from fluffle.aggregator.ledger.weights_store import StaleLeader
+from fluffle.aggregator.ledger.writer import Ledger
 from fluffle.aggregator.replication import log_entry, replica
 from fluffle.aggregator.replication.log_entry import LogEntry, LogPosition
 from fluffle.aggregator.replication.mirror import FolderMirror

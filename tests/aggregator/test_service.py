@@ -19,7 +19,8 @@ import pytest
 
 from fluffle.aggregator import message_intake
 from fluffle.aggregator.coordinator.rejection_groups import OF_THEIR_TIME
-from fluffle.aggregator.ledger.writer import Ledger, StaleLeader
+from fluffle.aggregator.ledger.weights_store import StaleLeader
+from fluffle.aggregator.ledger.writer import Ledger
 from fluffle.aggregator.run_context import RunContext
 from fluffle.aggregator.service import AggregatorService
 from fluffle.aggregator.verify import verify

@@ -27,7 +27,7 @@ from fluffle.site.gate.gate import Gate
 from fluffle.site.service.service import SiteService
 from fluffle.worker.services.evaluator import EvaluatorService
 from fluffle.worker.services.shutdown import Shutdown
-from fluffle.worker.services.slot import SlotContext
+from fluffle.worker.services.slot_context import SlotContext
 from fluffle.worker.services.worker import WorkerService
 from tests.broker.conftest import PATIENCE_S, STARTED
 from tests.broker.far_worker import PLAN, RUN, SIZE, TABLES, TASK, answer, running, version

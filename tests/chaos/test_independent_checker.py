@@ -22,7 +22,8 @@ from fluffle.schemas import Experiment
 from fluffle.worker.services.answer_journal import AnswerJournal
 from fluffle.worker.services.client_state_store import ClientStates
 from fluffle.worker.services.shutdown import Shutdown
-from fluffle.worker.services.slot import Slot, SlotContext
+from fluffle.worker.services.slot import Slot
+from fluffle.worker.services.slot_context import SlotContext
 from tests.chaos import independent_checker
 from tests.plugins.users_trainer import WEIGHTS, UsersTrainer
 

@@ -7,12 +7,12 @@ from pathlib import Path
 import pytest
 
 from fluffle.base.errors import UserError
-from fluffle.hosts.hosts_file import HostsFile, read_hosts
+from fluffle.hosts.hosts_file import HostsFile
 
 
 def words_of(tmp_path: Path, content: bytes) -> list[list[str]]:
     (tmp_path / "hosts.txt").write_bytes(content)
-    return [destination.words for destination in read_hosts(tmp_path / "hosts.txt")]
+    return [destination.words for destination in HostsFile(tmp_path / "hosts.txt").destinations]
 
 
 @pytest.mark.parametrize(
@@ -75,7 +75,7 @@ def test_a_wrong_line_is_named_without_its_password(tmp_path: Path, line: str, c
 def test_variables_for_all_hosts_and_for_one(tmp_path: Path, monkeypatch) -> None:
     monkeypatch.setenv("TOKEN", "carrot")
     (tmp_path / "hosts.txt").write_text("a\nDISK='/my disk' ssh b\nexport TOKEN DISK=/data\nexport")
-    a, b, named_export = read_hosts(tmp_path / "hosts.txt")
+    a, b, named_export = HostsFile(tmp_path / "hosts.txt").destinations
     assert dict(a.variables) == {"TOKEN": "carrot", "DISK": "/data"}
     assert dict(b.variables) == {"TOKEN": "carrot", "DISK": "/my disk"}
     assert named_export.host == "export"
@@ -98,4 +98,4 @@ def test_a_file_without_hosts(tmp_path: Path) -> None:
     with pytest.raises(UserError, match="names no host"):
         words_of(tmp_path, b"# none yet\n")
     with pytest.raises(UserError, match="Name a file with one SSH destination"):
-        read_hosts(tmp_path / "root@gpu")
+        HostsFile(tmp_path / "root@gpu")

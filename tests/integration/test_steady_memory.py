@@ -19,7 +19,7 @@ from fluffle.broker import Envelope
 from fluffle.broker.embedded import EmbeddedBroker
 from fluffle.schemas import Assignment, ClientUpdate, Experiment, GlobalModel, Plan, RunStamp
 from fluffle.worker.services.shutdown import Shutdown
-from fluffle.worker.services.slot import SlotContext
+from fluffle.worker.services.slot_context import SlotContext
 from fluffle.worker.services.worker import WorkerService
 from fluffle.worker.tasks import registry
 from tests.aggregator.scripted import Federation

@@ -16,7 +16,7 @@ from fluffle.broker import Envelope
 from fluffle.monitor.terminal_display import Display, metric_rows, print_summary
 from fluffle.monitor.throughput import ThroughputMeter, expected_end
 from fluffle.schemas import Assignment, Evaluation, RunStamp
-from fluffle.schemas.experiment import ExperimentTable
+from fluffle.schemas.settings import ExperimentTable
 from fluffle.worker.datasets import Source, cache
 from tests.aggregator.scripted import Federation
 from tests.worker.dataset_recipes import absent, good, recipe

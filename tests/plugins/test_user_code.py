@@ -35,7 +35,8 @@ from fluffle.worker.services import evaluations
 from fluffle.worker.services.client_state_store import ClientStates
 from fluffle.worker.services.evaluator import EvaluatorService
 from fluffle.worker.services.shutdown import Shutdown
-from fluffle.worker.services.slot import Slot, SlotContext
+from fluffle.worker.services.slot import Slot
+from fluffle.worker.services.slot_context import SlotContext
 from fluffle.worker.tasks.registry import load_task
 from tests.plugins.users_trainer import WEIGHTS, UsersTrainer
 from tests.site.in_process import in_process

@@ -9,7 +9,7 @@ from fluffle.monitor.terminal_display import progress_rows
 from fluffle.report.curves import band, by_time
 from fluffle.report.run_data import read_runs
 from fluffle.report.series import series_of
-from fluffle.schemas.experiment import ExperimentTable
+from fluffle.schemas.settings import ExperimentTable
 from fluffle.sweeps.results import over_seeds, rows_of, settings_in, write_rows
 from tests.runs import METRICS, write_run
 from tests.toy import write_toy

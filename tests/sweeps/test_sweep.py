@@ -27,8 +27,9 @@ from fluffle.commands.app import app
 from fluffle.commands.sweep import cases_of, grid_values
 from fluffle.report.costs import cost_at_version, version_at_target
 from fluffle.report.run_data import read_run
+from fluffle.results.completion import PLAN
 from fluffle.sweeps import results
-from fluffle.sweeps.plan import PLAN, load_plan
+from fluffle.sweeps.plan import load_plan
 from fluffle.sweeps.run_statuses import has_ended, status_of
 from fluffle.sweeps.sweep import Sweep
 from tests.docs import extension

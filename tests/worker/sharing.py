@@ -6,7 +6,7 @@ from typing import Any
 
 from fluffle.broker import WorkerPort
 from fluffle.worker.services.shutdown import Shutdown
-from fluffle.worker.services.slot import SlotContext
+from fluffle.worker.services.slot_context import SlotContext
 
 
 def shared(port: WorkerPort, name: str, **more: Any) -> SlotContext:

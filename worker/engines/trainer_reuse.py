@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, TypeGuard, cast
 import numpy as np
 
 from fluffle.schemas import Plan
-from fluffle.schemas.experiment import EvaluationTable
+from fluffle.schemas.settings import EvaluationTable
 from fluffle.schemas.tables.algorithms import ALGORITHMS
 from fluffle.schemas.tables.task_and_partition import PartitionTable
 from fluffle.worker.data.nested_arrays import named_leaves

@@ -53,7 +53,6 @@ from fluffle.base.hard_links import link_or_copy
 from fluffle.base.sizes import MIB
 from fluffle.schemas import DecodeError, Tensors, UserError
 from fluffle.schemas.codec import iter_pack, unpack
-from fluffle.schemas.weights.client_states import STATES as STATES
 from fluffle.schemas.weights.client_states import SUFFIX, TOKEN_FILE
 
 #: A worker keeps at most this number of states that were made from the same earlier state. If a

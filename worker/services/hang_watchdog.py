@@ -10,7 +10,7 @@ import logging
 import time
 from collections.abc import Callable
 
-from fluffle.base.durations import seconds_unit
+from fluffle.base.durations import human_seconds
 from fluffle.schemas.hang_timeout import FIRST_WARNING_S, SLOW_STEP_S, hang_timeout_s, recent_pauses
 from fluffle.schemas.wire.pause_header import PauseReport
 from fluffle.schemas.wire.transfer_progress import TransferProgress
@@ -120,7 +120,7 @@ class HangWatchdog:
     def _move(self, now: float) -> None:
         pause_s = now - self._moved_at
         if self.hang:
-            _log.info(f"{self.subject}: the pause has ended after {_duration(pause_s)}")
+            _log.info(f"{self.subject}: the pause has ended after {human_seconds(pause_s)}")
         self._longest_in_loop_s = max(self._longest_in_loop_s, pause_s)
         self._moved_at = now
         self._warned_s = 0.0
@@ -135,12 +135,7 @@ class HangWatchdog:
         stacks = {", called from ".join(one[:_PLACES]) for one in self.work_progress.places()}
         if stacks:
             where += f", in {' or in '.join(sorted(stacks))}"
-        self.hang = f"has shown no progress for {_duration(pause_s)} {where}"
+        self.hang = f"has shown no progress for {human_seconds(pause_s)} {where}"
         if pause_s >= 2 * self._warned_s:
             self._warned_s = pause_s
             _log.warning(f"{self.subject}: the work {self.hang}. {self._patience.remedy}")
-
-
-def _duration(seconds: float) -> str:
-    by, unit = seconds_unit(seconds)
-    return f"{seconds / by:.0f} {unit}"

@@ -36,7 +36,7 @@ from fluffle.schemas.wire.headers import COPY, EVERYBODY, MAX_DELIVERIES, ONLY_F
 from fluffle.schemas.wire.worker_news import worker_key
 from fluffle.worker.engines.registry import make_slot_trainer
 from fluffle.worker.services import turn as steps
-from fluffle.worker.services.slot_context import SlotContext as SlotContext
+from fluffle.worker.services.slot_context import SlotContext
 from fluffle.worker.services.turn_answers import passed_turn
 from fluffle.worker.services.turn_runner import SlotTurn, TurnRunner
 from fluffle.worker.services.uploads import Uploads

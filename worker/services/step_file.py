@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
+from fluffle.base.threads import background_thread
 from fluffle.worker.training.progress import track_progress
 
 #: The process looks at its steps at this interval, in seconds.
@@ -16,9 +17,8 @@ _EVERY_S = 1.0
 @contextmanager
 def writing_steps(file: Path) -> Iterator[None]:
     """Inside this context, the file exists, and another thread writes this thread's step to it."""
-    done = threading.Event()
 
-    def write() -> None:
+    def write(done: threading.Event) -> None:
         written = 0
         while not done.wait(_EVERY_S):
             counter = work_progress.counter
@@ -30,14 +30,8 @@ def writing_steps(file: Path) -> Iterator[None]:
 
     with suppress(OSError):  # a full disk must not fail the training
         file.touch(0o600)
-    thread = threading.Thread(target=write, name="steps", daemon=True)
-    with track_progress() as work_progress:
-        thread.start()
-        try:
-            yield
-        finally:
-            done.set()
-            thread.join()
+    with track_progress() as work_progress, background_thread(write, "steps"):
+        yield
 
 
 def steps_in(file: Path) -> int | None:

@@ -31,7 +31,8 @@ from fluffle.worker.engines.gpu_faults import UnusableGpu
 from fluffle.worker.services.model_receiver import iter_models
 from fluffle.worker.services.shutdown import Service
 from fluffle.worker.services.simulated_devices import describes_devices
-from fluffle.worker.services.slot import Slot, SlotContext
+from fluffle.worker.services.slot import Slot
+from fluffle.worker.services.slot_context import SlotContext
 from fluffle.worker.services.slot_processes import SlotProcesses
 
 _log = logging.getLogger(__name__)

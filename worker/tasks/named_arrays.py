@@ -31,7 +31,7 @@ from fluffle.worker.tasks.running_statistics import stated_statistics, statistic
 
 #: The endings of files with a ``state_dict``.
 STATE_DICT_FILES = (".safetensors", ".pt", ".pth")
-#: The length of a part of a name, and the number of parts, that aggregators of all releases accept.
+#: The length of a part of a name, and the number of parts, that messages allow.
 _PART = 100
 _PARTS = 8
 _PLAIN = re.compile(rf"[A-Za-z0-9_.-]{{1,{_PART}}}(/[A-Za-z0-9_.-]{{1,{_PART}}}){{0,{_PARTS - 1}}}")

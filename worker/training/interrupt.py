@@ -10,6 +10,8 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
+from fluffle.base.threads import background_thread
+
 #: The interval between the calls, in seconds.
 ASK_S = 0.05
 
@@ -25,20 +27,14 @@ def poll_for_stop(
     """Inside this context, a thread regularly calls the function ``stop``. As soon as ``stop``
     returns True, the thread sets the event, calls ``strike`` once and ends.
     """
-    over = threading.Event()
     struck = threading.Event()
 
-    def watch() -> None:
+    def watch(over: threading.Event) -> None:
         while not over.wait(ASK_S):
             if stop():
                 struck.set()
                 strike()
                 return
 
-    thread = threading.Thread(target=watch, name="watch", daemon=True)
-    thread.start()
-    try:
+    with background_thread(watch, "watch"):
         yield struck
-    finally:
-        over.set()
-        thread.join()

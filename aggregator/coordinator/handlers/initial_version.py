@@ -22,9 +22,10 @@ from fluffle.aggregator.coordinator.effects import (
 from fluffle.aggregator.coordinator.failed_trainings import MAX_TRIES, MIN_TRIES, FailedTrainings
 from fluffle.aggregator.coordinator.handlers.publishing import ModelPublisher
 from fluffle.aggregator.coordinator.handlers.run_end import RunEnd
-from fluffle.aggregator.coordinator.rejection_groups import OF_THE_MODEL, REASONS
+from fluffle.aggregator.coordinator.rejection_groups import OF_THE_MODEL
 from fluffle.aggregator.coordinator.run_state import RunState
 from fluffle.schemas import ClientFailed, ClientUpdate, Tensors
+from fluffle.schemas.wire.rejection_reasons import REASONS
 
 
 class InitialVersion:

@@ -19,12 +19,7 @@ from fluffle.aggregator.coordinator.handlers.failures import FailureHandler
 from fluffle.aggregator.coordinator.handlers.next_version import VersionMaker
 from fluffle.aggregator.coordinator.handlers.partial_checkpoints import PartialCheckpoints
 from fluffle.aggregator.coordinator.liveness import LivenessTracker
-from fluffle.aggregator.coordinator.rejection_groups import (
-    ADVICE,
-    OF_THE_TRAINING,
-    OF_THEIR_TIME,
-    REASONS,
-)
+from fluffle.aggregator.coordinator.rejection_groups import ADVICE, OF_THE_TRAINING, OF_THEIR_TIME
 from fluffle.aggregator.coordinator.rounds import Rounds
 from fluffle.aggregator.coordinator.run_state import RunState
 from fluffle.aggregator.coordinator.straggler_wait import StragglerWait
@@ -32,6 +27,7 @@ from fluffle.aggregator.coordinator.worker_failures import WorkerFailures
 from fluffle.aggregator.strategies.extras import is_built_in, uses_time
 from fluffle.schemas import ClientUpdate
 from fluffle.schemas.wire.field_types import is_site
+from fluffle.schemas.wire.rejection_reasons import REASONS
 
 
 class UpdateHandler:

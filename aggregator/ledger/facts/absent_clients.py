@@ -6,11 +6,12 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from itertools import chain, islice
 
-from fluffle.aggregator.coordinator.rejection_groups import OF_THEIR_TIME, REASONS, UNUSED
+from fluffle.aggregator.coordinator.rejection_groups import OF_THEIR_TIME, UNUSED
 from fluffle.aggregator.ledger.facts.failed_clients import FailedClient
 from fluffle.aggregator.ledger.reader import LedgerReader
 from fluffle.schemas.messages import client_of
 from fluffle.schemas.wire.field_types import is_site
+from fluffle.schemas.wire.rejection_reasons import REASONS
 
 #: The reason of clients that ``failed_clients`` explains. All of them are named.
 FAILED = "failed"

@@ -42,7 +42,6 @@ from fluffle.aggregator.mechanisms.registry import column_of
 from fluffle.base.logs import WarnOnce
 from fluffle.schemas import Experiment, UserError
 from fluffle.schemas.privacy_accounting import Gaussian, epsilon_of
-from fluffle.schemas.privacy_accounting import require_accounting as require_accounting
 
 _warn = WarnOnce(logging.getLogger(__name__))
 

@@ -6,10 +6,11 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from fluffle.aggregator.coordinator.rejection_groups import OF_THE_TRAINING, REASONS
+from fluffle.aggregator.coordinator.rejection_groups import OF_THE_TRAINING
 from fluffle.aggregator.ledger.reader import LedgerReader
 from fluffle.schemas.codec import one_line
 from fluffle.schemas.messages import INITIALISE, assignment_id, client_of
+from fluffle.schemas.wire.rejection_reasons import REASONS
 
 
 @dataclass

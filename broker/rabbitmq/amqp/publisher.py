@@ -41,6 +41,8 @@ from fluffle.schemas.codec import MAX_BODY_BYTES, MAX_MESSAGE_BYTES, Buffer
 SILENT_S = 30.0
 #: Each repetition doubles this time, up to this factor, because the broker may only be overloaded.
 _MOST_PATIENCE = 8
+#: So many whole messages may wait for their confirms.
+_MESSAGES_AT_ONCE = 16
 #: How many parts of a message may be in flight. If a confirm takes longer than ``_QUICK_S``
 #: seconds, fewer are, because events wait behind them.
 _PARTS_AT_ONCE = 8
@@ -140,7 +142,6 @@ class Publisher(RobustChannel):
         envelopes: Iterable[Envelope],
         expires_s: float | None = None,
         instead: Route | None = None,
-        at_once: int = 16,
     ) -> None:
         """Publish messages; returns when the broker has confirmed all of them. Do not call this
         method in the I/O thread.
@@ -149,11 +150,10 @@ class Publisher(RobustChannel):
         expires_s: the broker drops messages that it has not delivered after this time.
         instead: the route to the one queue that must receive the messages. If any queue
         does not accept a message, the message is sent again, but only to this one queue.
-        at_once: how many messages may be in flight.
         Raises: MessageTooLarge, Recalled, and the errors of ``check``.
         """
         messages = (self._outgoing(route, envelope, expires_s, instead) for envelope in envelopes)
-        self._publish_and_confirm(messages, lambda _: at_once, at_once)
+        self._publish_and_confirm(messages, lambda _: _MESSAGES_AT_ONCE, _MESSAGES_AT_ONCE)
 
     def takes_parts(self, route: Route) -> bool:
         """Returns whether a queue receives parts on this route. An aggregator with too few rights

@@ -33,3 +33,9 @@ def seconds_of(time: str | float) -> float:
 def seconds_unit(most: float) -> tuple[float, str]:
     """Returns a unit for times up to ``most`` seconds, such as ``(60.0, "min")``."""
     return next(((by, name) for above, by, name in _SECONDS if most >= above), (1.0, "s"))
+
+
+def human_seconds(seconds: float) -> str:
+    """Returns a duration as a whole number with its unit, such as "24 h"."""
+    by, unit = seconds_unit(seconds)
+    return f"{seconds / by:.0f} {unit}"

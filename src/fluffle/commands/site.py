@@ -476,6 +476,7 @@ def _join(
     on_stop: Callable[[], None] = lambda: None,
 ) -> None:
     from fluffle.commands.site_join import SiteOptions, run_site
+    from fluffle.schemas.weights.client_states import STATES
     from fluffle.site.audit_log import AuditLog
     from fluffle.site.gate.gate import Gate
     from fluffle.site.policy.reloading import PolicyFile
@@ -485,7 +486,6 @@ def _join(
     from fluffle.site.studies.store import StudyStore
     from fluffle.site.training_process.launch_settings import launches_of
     from fluffle.site.training_process.sandbox_check import sandbox_obstacle
-    from fluffle.worker.services.client_state_store import STATES
 
     records = joined.records(federation)
     policy = SitePolicy.read(joined.folder / POLICY)

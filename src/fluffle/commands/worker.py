@@ -155,7 +155,7 @@ def worker(
     from fluffle.worker.services.answer_journal import AnswerJournal
     from fluffle.worker.services.crash_reporter import CrashReporter
     from fluffle.worker.services.shutdown import Shutdown
-    from fluffle.worker.services.slot import SlotContext
+    from fluffle.worker.services.slot_context import SlotContext
     from fluffle.worker.services.standby import Standby, machine_records, may_import_ahead
     from fluffle.worker.services.turn_limiter import TurnLimiter
     from fluffle.worker.services.worker import Fleet, WorkerService

@@ -14,7 +14,7 @@ from fluffle.flower.apps import FlowerApp, table_at
 from fluffle.flower.nodes import Nodes
 from fluffle.runner.placement import Placement
 from fluffle.schemas import UserError
-from fluffle.schemas.experiment import ExperimentTable
+from fluffle.schemas.settings import ExperimentTable
 
 #: Beginnings of keys. The first one that fits says whether a key "works" with the app's own
 #: aggregation, is "idle" because the app's code decides, or needs "ours".

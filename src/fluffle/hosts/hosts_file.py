@@ -104,11 +104,6 @@ class HostsFile:
                 _log.warning(f"The hosts stay as they are. {error}")
 
 
-def read_hosts(file: Path) -> tuple[Destination, ...]:
-    """Returns the destinations in this file. Raises: UserError."""
-    return HostsFile(file).destinations
-
-
 def _destinations_in(content: bytes, file: Path) -> tuple[Destination, ...]:
     text, _ = webencodings.decode(content, webencodings.UTF8)  # PowerShell saves UTF-16
     found: dict[Destination, int] = {}

@@ -23,12 +23,13 @@ import prometheus_client as prometheus
 from prometheus_client import CollectorRegistry, core
 from prometheus_client.registry import Collector
 
-from fluffle.aggregator.coordinator.rejection_groups import REASONS, UNUSED
+from fluffle.aggregator.coordinator.rejection_groups import UNUSED
 from fluffle.aggregator.ledger.facts.sites import Site
 from fluffle.aggregator.ledger.view import RunFacts, open_ledger, read_run_facts
 from fluffle.aggregator.observers.base import Observer
 from fluffle.schemas import ClientFailed, ClientUpdate, Evaluation, GlobalModel, Message, UserError
 from fluffle.schemas.messages import VALIDATION
+from fluffle.schemas.wire.rejection_reasons import REASONS
 
 if TYPE_CHECKING:
     from fluffle.aggregator.service import AggregatorService

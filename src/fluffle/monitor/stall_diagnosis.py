@@ -5,9 +5,9 @@ from __future__ import annotations
 import time
 from collections.abc import Mapping
 
-from fluffle.aggregator.coordinator.rejection_groups import REASONS
 from fluffle.base.durations import seconds_unit
 from fluffle.schemas.hang_timeout import DISPLAY_WARNING_S, hang_timeout_s
+from fluffle.schemas.wire.rejection_reasons import REASONS
 from fluffle.schemas.wire.run_status import SITE_REPORTED_S, RunStatus
 
 #: If a disk has less free space than this, in bytes, the disk counts as full.

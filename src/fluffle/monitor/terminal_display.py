@@ -30,10 +30,10 @@ from fluffle.monitor.participation_warnings import participation_rows, with_name
 from fluffle.monitor.result_rows import model_text, result_rows
 from fluffle.monitor.stall_diagnosis import rejected_text
 from fluffle.monitor.throughput import ThroughputMeter, ends_by_time, expected_end
-from fluffle.schemas.experiment import ExperimentTable
 from fluffle.schemas.messages import VALIDATION
 from fluffle.schemas.metrics.client_spread import CLIENT, GLOBAL, OF_SITES, PERSONAL
 from fluffle.schemas.metrics.criterion import criterion_of, metric_text
+from fluffle.schemas.settings import ExperimentTable
 
 if TYPE_CHECKING:
     from fluffle.aggregator.service import AggregatorService

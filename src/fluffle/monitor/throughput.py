@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import deque
 from typing import NamedTuple
 
-from fluffle.schemas.experiment import ExperimentTable
+from fluffle.schemas.settings import ExperimentTable
 
 #: The pace is measured over at least so many seconds, and at least so many versions.
 _SECONDS = 15.0

@@ -40,7 +40,7 @@ from fluffle.report.tuned_values import tuning_caption
 from fluffle.results.code_variants import differing_tests_warning
 from fluffle.results.result_scope import comparison_caveats
 from fluffle.schemas import UserError
-from fluffle.schemas.experiment import CostTable
+from fluffle.schemas.settings import CostTable
 from fluffle.tabular.html import as_html
 from fluffle.tabular.table import PrintedTable
 

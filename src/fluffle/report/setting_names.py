@@ -8,7 +8,7 @@ from contextlib import suppress
 from functools import cache
 from pathlib import Path
 
-from fluffle.results.completion import PLAN as PLAN
+from fluffle.results.completion import PLAN
 from fluffle.schemas import UserError
 
 

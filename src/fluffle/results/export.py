@@ -48,7 +48,7 @@ from fluffle.schemas import Experiment, Plan, Tensors, UserError
 from fluffle.schemas.messages import VALIDATION
 from fluffle.schemas.metadata.provenance import ExampleFacts
 from fluffle.schemas.tensors import FROZEN, model_groups
-from fluffle.schemas.weights.client_states import unpack_state
+from fluffle.schemas.weights.client_states import STATES, unpack_state
 from fluffle.tabular.csv import as_csv
 from fluffle.worker.engines.model_files import (
     ADAPTER,
@@ -59,7 +59,7 @@ from fluffle.worker.engines.model_files import (
     model_names,
     saves_trained,
 )
-from fluffle.worker.services.client_state_store import STATES, ClientStates
+from fluffle.worker.services.client_state_store import ClientStates
 from fluffle.worker.tasks.named_arrays import to_user_arrays, write_npz
 
 if TYPE_CHECKING:

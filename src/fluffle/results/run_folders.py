@@ -26,7 +26,7 @@ from fluffle.base.private_folders import PRIVATE
 from fluffle.helper.service import FOLDER as HELPER
 from fluffle.schemas import UserError
 from fluffle.schemas.run_names import safe_name
-from fluffle.worker.services.client_state_store import STATES
+from fluffle.schemas.weights.client_states import STATES
 
 #: The folder for the queues of ``--broker local``, in the run folder.
 NODE = "rabbitmq"

@@ -30,8 +30,9 @@ from fluffle.results.run_folders import NODE, locked, read_summary, save_summary
 from fluffle.runner.peak_memory import MemoryWatch
 from fluffle.runner.placement import Placement
 from fluffle.runner.workers import WorkerGroup, WorkerProcesses, WorkerThreads
+from fluffle.schemas.weights.client_states import STATES
 from fluffle.worker.engines.device_choice import device_in_use, use_device
-from fluffle.worker.services.client_state_store import MEMORY_BYTES, STATES, ClientStates
+from fluffle.worker.services.client_state_store import MEMORY_BYTES, ClientStates
 from fluffle.worker.services.worker import make_thread
 
 if TYPE_CHECKING:

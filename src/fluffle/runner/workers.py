@@ -13,14 +13,15 @@ from fluffle.broker import Broker, Closed, WorkerPort
 from fluffle.plugins.registry import FOLDER
 from fluffle.runner.placement import Placement
 from fluffle.schemas import Plan, UserError
+from fluffle.schemas.weights.client_states import STATES
 from fluffle.worker.engines import onednn
 from fluffle.worker.engines.interface import ENGINE
 from fluffle.worker.engines.registry import engine_for
 from fluffle.worker.engines.runtime import configure
-from fluffle.worker.services.client_state_store import STATES, ClientStates
+from fluffle.worker.services.client_state_store import ClientStates
 from fluffle.worker.services.evaluator import EvaluatorService
 from fluffle.worker.services.shutdown import Shutdown
-from fluffle.worker.services.slot import SlotContext
+from fluffle.worker.services.slot_context import SlotContext
 from fluffle.worker.services.slot_processes import SlotProcesses
 from fluffle.worker.services.worker import WorkerService, make_thread
 

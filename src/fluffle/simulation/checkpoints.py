@@ -34,11 +34,12 @@ from fluffle.base.private_folders import PRIVATE
 from fluffle.helper.ledger import LEDGER as HELPER_LEDGER
 from fluffle.helper.service import FOLDER as HELPER
 from fluffle.schemas import DecodeError, Experiment, Tensors, UserError, format_versions
+from fluffle.schemas.weights.client_states import STATES
 from fluffle.simulation.checkpoint_client_states import check_states, load_states, save_states
 from fluffle.simulation.checkpoint_format import read_value, write_value
 from fluffle.simulation.checkpoint_state import RECORDS, is_known_layout, layout
 from fluffle.simulation.events import EVENTS
-from fluffle.worker.services.client_state_store import STATES, ClientStates
+from fluffle.worker.services.client_state_store import ClientStates
 
 CHECKPOINT = ".checkpoint"
 _NEW = "new"

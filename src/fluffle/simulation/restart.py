@@ -30,9 +30,9 @@ from fluffle.aggregator.ledger.writer import Ledger
 from fluffle.aggregator.run_context import RunContext
 from fluffle.base.command_lines import option
 from fluffle.schemas import UserError
+from fluffle.schemas.weights.client_states import STATES
 from fluffle.simulation.checkpoints import CHECKPOINT
 from fluffle.simulation.events import EVENTS
-from fluffle.worker.services.client_state_store import STATES
 
 _log = logging.getLogger(__name__)
 

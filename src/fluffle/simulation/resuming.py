@@ -24,8 +24,8 @@ from fluffle.aggregator.ledger.writer import Ledger
 from fluffle.aggregator.mechanisms.registry import column_of
 from fluffle.aggregator.run_context import RunContext
 from fluffle.schemas import Experiment, Plan
-from fluffle.schemas.experiment import BY_RESULTS
 from fluffle.schemas.metrics.criterion import Criterion
+from fluffle.schemas.settings import BY_RESULTS
 from fluffle.simulation.checkpoints import Checkpoint, UnusableCheckpoint
 from fluffle.simulation.restart import start_over
 

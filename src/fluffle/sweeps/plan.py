@@ -31,8 +31,8 @@ from fluffle.config.python_arguments import (
 )
 from fluffle.config.task_defaults import Folders
 from fluffle.plugins.user_code import is_custom
-from fluffle.report.setting_names import PLAN
 from fluffle.report.tuned_values import TunedValues
+from fluffle.results.completion import PLAN
 from fluffle.schemas import Experiment, UserError
 from fluffle.schemas.earlier import BEGUN, is_legacy_record
 from fluffle.schemas.tables.task_and_partition import FOLD, VALIDATION

@@ -7,7 +7,7 @@ from math import inf
 from pathlib import Path
 
 from fluffle.aggregator.ledger.view import open_ledger, read_run_meta
-from fluffle.results.completion import FAILED as FAILED
+from fluffle.results.completion import FAILED
 from fluffle.schemas import UserError
 from fluffle.sweeps.planned_run import PlannedRun
 

@@ -24,13 +24,14 @@ from fluffle.aggregator.run_context import RunContext
 from fluffle.base.logs import WarnOnce
 from fluffle.base.signals import count_stops, stop_on_signal
 from fluffle.executors.errors import Crashed
+from fluffle.results.completion import FAILED
 from fluffle.sweeps.archives import unpack_folder
 from fluffle.sweeps.backends import PAUSED, Backend, InlineBackend
 from fluffle.sweeps.display import SweepDisplay
 from fluffle.sweeps.plan import SweepPlan
 from fluffle.sweeps.planned_run import PlannedRun
 from fluffle.sweeps.run_execution import RunOutcome
-from fluffle.sweeps.run_statuses import FAILED, has_ended, has_failed
+from fluffle.sweeps.run_statuses import has_ended, has_failed
 from fluffle.sweeps.validation_scores import score
 
 _log = logging.getLogger(__name__)

@@ -6,7 +6,7 @@ import pytest
 
 from fluffle.aggregator.coordinator.early_stopping import EarlyStopping
 from fluffle.aggregator.strategies.evaluation_score import score_of
-from fluffle.schemas.experiment import ExperimentTable
+from fluffle.schemas.settings import ExperimentTable
 
 
 @pytest.mark.parametrize(

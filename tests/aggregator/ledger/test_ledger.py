@@ -21,8 +21,8 @@ from fluffle.aggregator.ledger.reader import LEDGER
 from fluffle.aggregator.ledger.summary import summarise
 from fluffle.aggregator.ledger.view import read_run_meta
 from fluffle.aggregator.ledger.weights_retention import needed_files
-from fluffle.aggregator.ledger.weights_store import WeightsStore
-from fluffle.aggregator.ledger.writer import Ledger, StaleLeader
+from fluffle.aggregator.ledger.weights_store import StaleLeader, WeightsStore
+from fluffle.aggregator.ledger.writer import Ledger
 from fluffle.aggregator.verify import verify
 from fluffle.schemas import Evaluation, Experiment, RunStamp, UserError
 from fluffle.schemas.messages import state_name

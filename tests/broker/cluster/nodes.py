@@ -57,7 +57,7 @@ class Member(Node):
         }
         discovery = {"cluster_formation.peer_discovery_backend": "classic_config"}
         settings = {**discovery, **peers, **(settings or {})}
-        super().__init__(folder, settings=settings, start_timeout_s=180.0)
+        super().__init__(folder, settings=settings)
         self._scripts = scripts or self._scripts
 
     def start_again(self) -> None:

@@ -38,7 +38,8 @@ from fluffle.worker.services.evaluator import EvaluatorService
 from fluffle.worker.services.heartbeats import Heartbeats
 from fluffle.worker.services.leader_news import LeaderNews
 from fluffle.worker.services.shutdown import Shutdown
-from fluffle.worker.services.slot import Slot, SlotContext
+from fluffle.worker.services.slot import Slot
+from fluffle.worker.services.slot_context import SlotContext
 from fluffle.worker.services.threads import Threads
 from fluffle.worker.services.worker import WorkerService
 from tests.chaos.model import faults, scenario

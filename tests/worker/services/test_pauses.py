@@ -15,7 +15,8 @@ from fluffle.broker.embedded import EmbeddedBroker
 from fluffle.schemas import Experiment
 from fluffle.worker.services.client_state_store import ClientStates
 from fluffle.worker.services.shutdown import Shutdown
-from fluffle.worker.services.slot import Slot, SlotContext
+from fluffle.worker.services.slot import Slot
+from fluffle.worker.services.slot_context import SlotContext
 from tests.plugins.users_trainer import WEIGHTS, UsersTrainer
 
 pytestmark = pytest.mark.slow

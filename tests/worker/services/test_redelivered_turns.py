@@ -18,7 +18,8 @@ from fluffle.schemas import Assignment, ClientUpdate, Experiment, RunStamp
 from fluffle.worker.services.client_state_store import ClientStates
 from fluffle.worker.services.redelivered_turns import RedeliveredTurns
 from fluffle.worker.services.shutdown import Shutdown
-from fluffle.worker.services.slot import Slot, SlotContext
+from fluffle.worker.services.slot import Slot
+from fluffle.worker.services.slot_context import SlotContext
 from tests.plugins.users_trainer import WEIGHTS, UsersTrainer
 from tests.worker.sharing import shared
 

@@ -16,7 +16,8 @@ from fluffle.schemas import Experiment, GlobalModel, Plan, RunStamp
 from fluffle.schemas.messages import model_order
 from fluffle.worker.services.client_state_store import ClientStates
 from fluffle.worker.services.shutdown import Shutdown
-from fluffle.worker.services.slot import Slot, SlotContext
+from fluffle.worker.services.slot import Slot
+from fluffle.worker.services.slot_context import SlotContext
 
 RUN = RunStamp(run_id="run", run_started=1_795_410_451_550, epoch=1)
 

@@ -13,8 +13,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 from fluffle.schemas import UserError
-from fluffle.worker.data.missing_cells import is_missing as is_missing
-from fluffle.worker.data.missing_cells import may_be_missing as may_be_missing
+from fluffle.worker.data.missing_cells import is_missing
 
 #: A column with only these words is read as numbers.
 TRUTH_VALUES = {"true": 1, "false": 0, "1": 1, "0": 0}

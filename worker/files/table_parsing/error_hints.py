@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 
 from fluffle.worker.data.feature_encoding import Rule
+from fluffle.worker.data.missing_cells import is_missing
 from fluffle.worker.files.table_formats import cell_parsing
 from fluffle.worker.files.table_formats.sheet import ColumnRequest, column_key
 from fluffle.worker.files.table_parsing.file_table import FileTable
@@ -62,7 +63,7 @@ class Remedies:
 
     def no_number(self, error: cell_parsing.NoNumber) -> str:
         """Returns the message about a cell that had to be a number."""
-        if cell_parsing.is_missing(error.cell):
+        if is_missing(error.cell):
             return self.missing(error.cell)
         table = self._table
         remedies = ["Correct it.", self.other_column()]

@@ -13,6 +13,7 @@ from pyarrow import compute
 from fluffle.base.errors import closest_name
 from fluffle.schemas import UserError
 from fluffle.worker.data.feature_encoding import Rule
+from fluffle.worker.data.missing_cells import is_missing
 from fluffle.worker.data.reading_context import reads_by_patient
 from fluffle.worker.files.reading_summary import format_names
 from fluffle.worker.files.table_formats import cell_parsing
@@ -131,7 +132,7 @@ class FileTable:
             "drop_rows_with= also leaves out rows that fill= would fill. To keep them, name the "
             f"columns, as in drop_rows_with={{{self.wanted.targets[0]!r}: [{cell!r}]}}"
         )
-        if has_fill and cell_parsing.is_missing(cell) and doubt not in self.doubts:
+        if has_fill and is_missing(cell) and doubt not in self.doubts:
             self.doubts.append(doubt)
 
     def with_words(self) -> list[str]:
@@ -147,7 +148,7 @@ class FileTable:
         if not arrow_columns.is_text(column):
             return False
         first = {cell.strip() for cell in arrow_columns.texts(column.take(self.rows[:SAMPLE_ROWS]))}
-        words = [cell for cell in first if not cell_parsing.is_missing(cell)]
+        words = [cell for cell in first if not is_missing(cell)]
         are_others = (
             cell_parsing.parse_number(word) or cell_parsing.is_date(word) for word in words
         )

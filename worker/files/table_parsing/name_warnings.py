@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator, Set
 import numpy as np
 from numpy.typing import NDArray
 
+from fluffle.worker.data.missing_cells import may_be_missing
 from fluffle.worker.data.spellings import PART, spelling_key
 from fluffle.worker.files.reading_summary import format_count
 from fluffle.worker.files.table_formats import cell_parsing
@@ -65,7 +66,7 @@ def missing_name_warnings(
     """As ``name_warnings``, but only for the names that may stand for a missing value."""
     distinct, counts = np.unique(names, return_counts=True)
     for word, count in zip(distinct.tolist(), counts.tolist(), strict=True):
-        if cell_parsing.may_be_missing(word):
+        if may_be_missing(word):
             remedy = f"add {dropping(column, word)}" if dropping else "remove these rows"
             yield (
                 f"{column}: {word} in {format_count(count, 'row')} is read as a {kind}. If it "

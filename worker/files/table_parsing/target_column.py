@@ -10,6 +10,7 @@ import pyarrow as pa
 from numpy.typing import NDArray
 from pyarrow import compute
 
+from fluffle.worker.data.missing_cells import may_be_missing
 from fluffle.worker.files.table_formats import cell_parsing
 from fluffle.worker.files.table_parsing import arrow_columns
 from fluffle.worker.files.table_parsing.column_values import ColumnReader, Values
@@ -100,7 +101,7 @@ class TargetColumn(ColumnReader):
                     words, first, f"{first!r} looks like a number with extra text"
                 )
             return
-        if all(map(cell_parsing.may_be_missing, others)):
+        if all(map(may_be_missing, others)):
             self._refuse_cell(first, f"{self._remedies.missing(first)} {_AS_CLASSES}")
         with_number = int(are_numbers[rows].sum())
         why = f"{first!r} is not a number, but {with_number:,} of {len(rows):,} cells are"

@@ -16,6 +16,7 @@ from fluffle.worker.data.date_parsing import time_span
 from fluffle.worker.data.description_diff import MIN_VALUES
 from fluffle.worker.data.feature_encoding import Encoded
 from fluffle.worker.data.groups import count_groups, group_size_warnings, shared_group_warnings
+from fluffle.worker.data.missing_cells import is_missing
 from fluffle.worker.data.spellings import PART
 from fluffle.worker.files.reading_summary import (
     format_classes,
@@ -167,7 +168,7 @@ def _empty_cell_warnings(encoded: Encoded) -> Iterator[str]:
     rows = encoded.table.rows_by_category(encoded.encoding)
     for column, values in zip(encoded.encoding.columns, encoded.table.values.T, strict=True):
         absent = [word for word in column.categories or () if not rows[column.name][word]]
-        lost = [word for word in absent if cell_parsing.is_missing(word) and word != column.fill]
+        lost = [word for word in absent if is_missing(word) and word != column.fill]
         if lost and (empty := int(np.isnan(values).sum())):
             yield (
                 f"{column.name}: the table has {format_count(empty, 'empty cell')}, but never the "

@@ -39,7 +39,8 @@ from fluffle.schemas import (
     Tensors,
 )
 from fluffle.schemas.messages import assignment_id, state_name
-from fluffle.worker.services.client_state_store import STATES, ClientStates
+from fluffle.schemas.weights.client_states import STATES
+from fluffle.worker.services.client_state_store import ClientStates
 
 _log = logging.getLogger(__name__)
 

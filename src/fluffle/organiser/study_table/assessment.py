@@ -22,7 +22,7 @@ from fluffle.results.model_loading import SourcePaths, plan_of_run
 from fluffle.runner.baselines import check_unchanged
 from fluffle.runner.launch import expect_run_in
 from fluffle.schemas import GlobalModel, Plan, RunStamp, Tensors, UserError
-from fluffle.schemas.experiment import EvaluationTable
+from fluffle.schemas.settings import EvaluationTable
 from fluffle.schemas.study.assessment import Findings
 from fluffle.schemas.study.requests import ASSESSMENT, Request
 from fluffle.site.gate.reasons import is_settled

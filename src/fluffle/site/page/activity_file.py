@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from fluffle.base.durable_files import replace_file
+from fluffle.base.threads import background_thread
 
 _FILE = ".activity.json"
 #: In seconds: how often the site writes, and after which silence it counts as stopped.
@@ -34,9 +35,8 @@ def publish_activity(records: Path | None, activity: Callable[[], Activity]) -> 
     if records is None:
         yield
         return
-    done = threading.Event()
 
-    def write() -> None:
+    def write(done: threading.Event) -> None:
         while not done.is_set():
             with suppress(OSError):  # the site works without its page
                 replace_file(records / _FILE, json.dumps(activity()), durable=False)
@@ -44,13 +44,8 @@ def publish_activity(records: Path | None, activity: Callable[[], Activity]) -> 
         with suppress(OSError):
             (records / _FILE).unlink()
 
-    thread = threading.Thread(target=write, name="activity", daemon=True)
-    thread.start()
-    try:
+    with background_thread(write, "activity"):
         yield
-    finally:
-        done.set()
-        thread.join()
 
 
 def activity_in(records: Path) -> Activity:

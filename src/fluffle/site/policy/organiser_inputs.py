@@ -9,7 +9,7 @@ from dataclasses import replace
 from enum import Enum, auto
 
 from fluffle.schemas import Plan
-from fluffle.schemas.experiment import EvaluationTable
+from fluffle.schemas.settings import EvaluationTable
 
 
 class Authority(Enum):

@@ -6,7 +6,9 @@ import logging
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from functools import partial
 
+from fluffle.base.threads import background_thread
 from fluffle.broker import Closed, Envelope
 from fluffle.schemas import Event, RunStamp, UserError
 from fluffle.schemas.hang_timeout import FIRST_WAIT_S, SITE_WARNING_S
@@ -72,21 +74,12 @@ class ProgressReporter:
     def _watching(
         self, run: RunStamp | None, subject: str, timeout: WarningTimeout, is_request: bool = False
     ) -> Iterator[None]:
-        done = threading.Event()
         with track_progress() as work_progress:
             watch = self._watch = HangWatchdog(work_progress, subject, timeout)
-            thread = threading.Thread(
-                target=self._report,
-                args=(run, watch, done, is_request),
-                name="reports",
-                daemon=True,
-            )
-            thread.start()
             try:
-                yield
+                with background_thread(partial(self._report, run, watch, is_request), "reports"):
+                    yield
             finally:
-                done.set()
-                thread.join()
                 watch.end()
                 self.pause_report = None
 
@@ -96,7 +89,7 @@ class ProgressReporter:
         self._watch.subject = f"version {version}"
 
     def _report(
-        self, run: RunStamp | None, watch: HangWatchdog, done: threading.Event, is_request: bool
+        self, run: RunStamp | None, watch: HangWatchdog, is_request: bool, done: threading.Event
     ) -> None:
         site = self._client
         pause_s = LONG_S

@@ -14,13 +14,14 @@ import logging
 import threading
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
 from fluffle.base.errors import describe, reraise_if_fatal
 from fluffle.base.memory import trim_memory
+from fluffle.base.threads import background_thread
 from fluffle.broker import Closed
 from fluffle.schemas import GlobalModel, RunStamp, UserError
 from fluffle.schemas.hang_timeout import LONGEST_S
@@ -193,17 +194,9 @@ class RequestHandler:
                 self._gate.take_letter(envelope)
                 yield one
 
-    @contextmanager
-    def reporting(self) -> Iterator[None]:
+    def reporting(self) -> AbstractContextManager[None]:
         """Inside this context, another thread reports the requests that have no answer yet."""
-        done = threading.Event()
-        thread = threading.Thread(target=self._report, args=(done,), name="requests", daemon=True)
-        thread.start()
-        try:
-            yield
-        finally:
-            done.set()
-            thread.join()
+        return background_thread(self._report, "requests")
 
     def _report(self, done: threading.Event) -> None:
         # For each open request: when it was first seen, and the time and state of its last report.

@@ -116,7 +116,7 @@ class StoredStudy:
 
     @property
     def state(self) -> State:
-        """Where the study stands, in the words that organisers of all releases can read."""
+        """Where the study stands, in the words that the organiser gets."""
         return self.decision.state if self.decision else "waiting"
 
     @property
