@@ -5,6 +5,9 @@ the queue. A turn that is sent again keeps its id. So it has the same random num
 from the same state, and only the first update counts.
 
 Under the virtual clock, no worker is ever heard, and the dispatcher does nothing.
+
+If you change which worker trains a turn, extend the oracles ``all_orders_of_workers.py`` and
+``machine_histories.py`` in ``tests/aggregator``.
 """
 
 from __future__ import annotations

@@ -10,6 +10,8 @@ examples per second. A deadline that the experiment sets ends it too.
 
 A client that is not known to be at work is awaited only for ``PATIENCE`` times its usual duration.
 So nobody waits for the absent.
+
+If you change a rule, extend the oracle in ``tests/aggregator/coordinator/test_rounds.py``.
 """
 
 from __future__ import annotations

@@ -13,6 +13,8 @@
 6. At the deadline, ``aggregation.on_deadline`` decides.
 
 The coordinator itself handles a strategy's ``due_at``, and the end of a secretly sampled cohort.
+
+If you change a rule, extend the oracle in ``tests/aggregator/all_orders.py``.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""The code of a site's refusal, which says what its text means. It travels in a header."""
+"""The code of a site's refusal, which says what its text means. It travels in a header.
+
+Every new reason of a site needs a code. Among figures, the name of its field begins with ``why_``.
+"""
 
 from __future__ import annotations
 

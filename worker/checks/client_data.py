@@ -1,4 +1,8 @@
-"""Checks the description of the clients' data before a run, in whichever form they came."""
+"""Checks the description of the clients' data before a run, in whichever form they came.
+
+A new form of data puts what it states into a ``Description``, and needs a case in
+``tests/worker/data/test_ways_in.py``.
+"""
 
 from __future__ import annotations
 

@@ -174,6 +174,8 @@ def test_a_site_that_crashes_in_each_training_and_restarts_is_given_up(tmp_path,
 
 def test_a_site_that_never_decides_holds_the_first_round_for_a_week(tmp_path):
     run = SiteFederation(tmp_path, "abc", mode="cohort")
+    for site in "ab":
+        run.tell(site, "joined")
     others_answer(run)
     run.wait(6 * 24 * HOUR)
     assert "c (has not joined). The wait ends in 24 h" in status(run)

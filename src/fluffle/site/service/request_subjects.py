@@ -1,4 +1,8 @@
-"""What the organiser can ask a site for. Each subject has a rule of the policy and a function."""
+"""What the organiser can ask a site for. Each subject has a rule of the policy and a function.
+
+A new ``Subject`` also needs a name in ``site.studies.disclosure_report``. The organiser asks for it
+with ``Requester.ask``.
+"""
 
 from __future__ import annotations
 
