@@ -2,8 +2,7 @@
 
 The aggregator's totals come from its ledger at each scrape. After a restart, the totals therefore
 continue, and agree with ``fluffle verify`` and the summary. The coordinator provides the present
-state. A worker stores nothing, so its counters start at 0. docs/monitoring.md lists every name and
-its meaning.
+state. A worker stores nothing, so its counters start at 0. docs/monitoring.md lists every name.
 """
 
 from __future__ import annotations
