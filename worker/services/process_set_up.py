@@ -21,6 +21,7 @@ from fluffle.executors.factory import make_executor
 from fluffle.executors.interface import RemoteExecutor, SetUp
 from fluffle.plugins import user_code
 from fluffle.plugins.code_files import files_of, hashes_of
+from fluffle.plugins.module_settings import ModuleSettings
 from fluffle.plugins.normalised_code import normalise_files
 from fluffle.plugins.registry import default_code_folder
 from fluffle.schemas import Plan, UserError
@@ -66,6 +67,7 @@ def processes_with_task(
     set_up: SetUp = [
         ProcessSetUp.like_here(engine_for(plan).name, on_cluster=cluster is not None),
         CodeCheck.like_here(plan.code or default_code_folder(), in_files),
+        ModuleSettings.read_by(classes),
         partial(_register, classes),
         partial(registry.set_local_task, *registry.get_local_task()),
         partial(_load_task, plan, description),

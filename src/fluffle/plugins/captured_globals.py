@@ -80,8 +80,12 @@ class Walk:
         self._parts_of = parts_of
         #: All names and texts in the functions so far.
         self.words: set[str] = set()
-        #: The attributes that these functions assign.
+        #: The outer variables that these functions assign, and the attributes of global ones.
+        self.changed: set[str] = set()
+        #: All attributes that they assign.
         self.assigned: set[str] = set()
+        #: The names of the modules that it has reached, or whose classes or functions it has.
+        self.modules: set[str] = set()
         #: It keeps the objects, so that no id is used twice.
         self._visited: dict[int, object] = {}
         #: The attributes that no function has named so far.
@@ -107,8 +111,10 @@ class Walk:
         if isinstance(value, FunctionType):
             return self._of_function(one, value)
         if isinstance(value, type):
+            self.modules.add(value.__module__)
             return _members(value) if is_users(value.__module__) else ()
         if isinstance(value, ModuleType):
+            self.modules.add(value.__name__)
             return self._attributes(one) if is_users(value.__name__) else ()
         if isinstance(value, partial):
             given = {"args": value.args, **value.keywords}
@@ -157,7 +163,9 @@ class Walk:
         yield variable(f"the defaults of {one.name}", function.__defaults__)
         yield variable(f"the keyword defaults of {one.name}", function.__kwdefaults__)
         uses = _uses_in(function.__code__)
+        self.modules.add(module)
         self.words |= uses.words
+        self.changed |= uses.changed | uses.assigned_to_globals
         self.assigned |= uses.assigned
         named |= {key: function.__globals__[key] for key in uses.read & function.__globals__.keys()}
         # What a function changes, such as a counter, is no setting.
@@ -219,6 +227,7 @@ class _Uses(NamedTuple):
     #: The outer variables and the attributes that it assigns.
     changed: frozenset[str]
     assigned: frozenset[str]
+    assigned_to_globals: frozenset[str]
 
 
 @lru_cache(maxsize=1024)
@@ -235,9 +244,13 @@ def _uses_in(code: CodeType) -> _Uses:
         and not (following.opname == "LOAD_CONST" and isinstance(following.argval, str))
     ]
     words = frozenset(step.argval for step in steps if isinstance(step.argval, str))
-    return _Uses(
-        words, names("LOAD_GLOBAL"), frozenset(whole), names(*_STORES), names("STORE_ATTR")
+    to_globals = frozenset(
+        following.argval
+        for step, following in pairwise(steps)
+        if (step.opname, following.opname) == ("LOAD_GLOBAL", "STORE_ATTR")
     )
+    read = names("LOAD_GLOBAL")
+    return _Uses(words, read, frozenset(whole), names(*_STORES), names("STORE_ATTR"), to_globals)
 
 
 def _instructions(code: CodeType) -> Iterator[dis.Instruction]:

@@ -170,9 +170,7 @@ def _last_approval(study: SiteStudy) -> dict[str, str] | None:
     copy = f"a copy of {last.mapping_file}" if last.mapping_file else "a copy of its file"
     mapping = f"as last approved: {copy if last.mapping else 'none'}"
     changed = study.changed_mapping(last)
-    note = (
-        f"{changed} differs from the approved mapping. To use it, enter it as the mapping."
-    )
+    note = f"{changed} differs from the approved mapping. To use it, enter it as the mapping."
     return {"data": last.data, "mapping": mapping, "note": note if changed else ""}
 
 
