@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import dataclasses
-import logging
 import time
 from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
@@ -28,8 +27,6 @@ from fluffle.broker.rabbitmq.transfers.update_receiver import Transfer, UpdateRe
 from fluffle.broker.topology import REJECTED_TTL_S
 from fluffle.broker.transport import Delivery, Envelope
 from fluffle.schemas.codec import MAX_BODY_BYTES
-
-_log = logging.getLogger(__name__)
 
 #: If a request has no answer after this time, in seconds, the request is repeated. For example, the
 #: channel may have been lost.

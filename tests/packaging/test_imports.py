@@ -34,8 +34,9 @@ def test_private_names_of_a_library_are_used_in_one_file(name: str) -> None:
     assert private
     use = re.compile(rf'(?<!self)[."](?:{"|".join(private)})\b')
     sources = [*(ROOT / "worker").rglob("*.py"), *(ROOT / "src").rglob("*.py")]
-    users = {path.resolve() for path in sources if use.search(path.read_text(encoding="utf-8"))}
-    assert users == {home.resolve()}
+    own = re.compile(r"saved_fields\([^)]*\)")  # these are a class's own attributes
+    texts = {path.resolve(): own.sub("", path.read_text(encoding="utf-8")) for path in sources}
+    assert {path for path, text in texts.items() if use.search(text)} == {home.resolve()}
 
 
 @pytest.mark.parametrize(
