@@ -97,7 +97,6 @@ def find_server() -> Path:
 #: need no mark, because servers already use them.
 _reserved: deque[socket.socket] = deque()
 _MOST_RESERVED = 64
-_START_TIMEOUT_S = 180.0
 
 
 class Node:
@@ -114,6 +113,7 @@ class Node:
         plugins: Sequence[str] = (),
         management: bool = False,
         users: Mapping[str, tuple[str, Rights]] | None = None,
+        start_timeout_s: float = 180.0,
     ) -> None:
         """folder: keeps the data between starts. Default: a temporary folder.
         settings: lines of rabbitmq.conf that replace the default ones or add to them.
@@ -126,6 +126,7 @@ class Node:
         self._temporary = folder is None
         # An absolute path, because the server runs in another folder.
         self.folder = (folder or Path(tempfile.mkdtemp(prefix="fluffle-rabbitmq-"))).resolve()
+        self._start_timeout_s = start_timeout_s
         self._has_users = bool(users)
         self._version = ""
         self._process: subprocess.Popen[bytes] | None = None
@@ -189,7 +190,7 @@ class Node:
                 cwd=self.folder,
                 start_new_session=True,
             )
-        deadline = time.monotonic() + _START_TIMEOUT_S
+        deadline = time.monotonic() + self._start_timeout_s
         while not self._answers():
             if self._process.poll() is not None or time.monotonic() > deadline:
                 self.kill()
