@@ -237,7 +237,8 @@ class RabbitMQWorkerPort(Port):
                 self._log_mismatch(turn.envelope.mismatch, logging.WARNING)
                 if event != self._refusal:  # once for each leader
                     self._refusal = event
-                    self.emit(event)
+                    # Not ``emit``, which loses the event while the channel is still opening.
+                    self._publisher.post(self._topology.events.route, [event], None)
                 self._leave_to_others(turn)
             else:
                 self._expect_model(turn.envelope)
