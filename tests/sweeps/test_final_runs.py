@@ -152,3 +152,8 @@ def test_a_proposal_covers_a_final_run_exactly_if_it_says_so(has_final, private,
 def test_a_run_that_holds_nothing_out_cannot_be_evaluated(keys):
     with pytest.raises(UserError, match="no examples to evaluate"):
         resolve("heart.toml", {"fold": "none", **keys})
+
+
+def test_a_single_run_says_that_it_trains_no_final_model(said):
+    says("run", "heart.toml", *SIMULATED, "--set=final_model=true", "--out=one")
+    assert any("task.final_model has no effect" in line for line in said)

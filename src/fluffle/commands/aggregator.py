@@ -77,10 +77,12 @@ def aggregator(
         initial_weights,
         with_model_scales,
     )
+    from fluffle.runner.launch import warn_of_final_model
 
     experiment, code = load_source(file, settings or [], os.environ)
     if "experiment" not in read_run_meta(out):  # a run that has begun has its rate
         require_learning_rate(experiment, code)
+    warn_of_final_model(experiment)
     run = RunContext(
         experiment, out, code=code, accept_changes=accept_changes, shared_state=shared_state
     )

@@ -51,6 +51,8 @@ def launch(
 
     with _as_before(run) as run, _watching() as watch:
         in_sweep = shared is not None
+        if not in_sweep:
+            warn_of_final_model(run.experiment)
         run, placement = prepare_run(run, placement, display.fetching, initial, in_sweep, watch)
         return run_here(run, display, placement, trackers, shared)
 
@@ -178,6 +180,12 @@ def prepare_run(
         check_same_initial(run)
     _check_frozen(run)
     return run, placement
+
+
+def warn_of_final_model(experiment: Experiment) -> None:
+    """For a run that is no part of a sweep."""
+    if experiment.task.final_model:
+        _log.warning("task.final_model has no effect on a single run. Use fluffle sweep.")
 
 
 def _with_client_names(run: RunContext) -> RunContext:
