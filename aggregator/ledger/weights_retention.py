@@ -69,7 +69,10 @@ def awaited_files(ledger: LedgerReader, every_updates: int) -> set[str]:
         first = _first_due(ledger, evaluated, every_updates)
     versions = [*dict.fromkeys(versions)][: room - _NEWEST]
     versions += range(newest, max(first - 1, newest - room), -1)
-    return {ledger.file_of(version) for version in [*dict.fromkeys(versions)][:room]}
+    kept = [*dict.fromkeys(versions)][:room]
+    marks = ", ".join("?" * len(kept))
+    rows = ledger.query(f"SELECT file FROM versions WHERE version IN ({marks})", *kept)
+    return {file for (file,) in rows}
 
 
 def with_announcement(ledger: LedgerReader, evaluator: str, version: int) -> str | None:

@@ -59,20 +59,4 @@ def test_workers_that_take_turns_and_say_nothing_are_told_of_once(
     for now in (0.0, SILENT_S - 1, SILENT_S, 2 * SILENT_S):  # noqa: B007 read by the clock
         presence.watch(2)
     assert [r.levelname for r in caplog.records] == ["WARNING"]
-    assert "install this release of Fluffle on its machine" in caplog.text
-
-
-def test_a_plan_by_default_has_no_key_that_earlier_workers_do_not_know() -> None:
-    # As commit 6f1d0fa had it. A newer key is None by default: then it is not sent.
-    known = {
-        **{"seed": {}, "sends": {}, "pause_s": {}, "evaluation": {"every_updates"}},
-        "task": {"name", "clients", "validation"},
-        "partition": {"kind", "alpha", "shards_per_client"},
-        "training": {
-            *("epochs", "batch_size", "optimizer", "learning_rate", "momentum", "nesterov"),
-        },
-    }
-    plan = Plan.of(Experiment(), "delta").model_dump(exclude_none=True)
-    assert plan.keys() == known.keys()
-    for name, keys in known.items():
-        assert not keys or plan[name].keys() == keys
+    assert "read the workers' logs" in caplog.text

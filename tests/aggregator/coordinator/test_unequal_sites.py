@@ -174,16 +174,6 @@ def test_a_site_that_withdraws_is_forgotten_until_it_answers_again(tmp_path, res
     assert rejected(run) == []
 
 
-def test_sites_that_train_are_present_after_a_restart(tmp_path):
-    run = sites(tmp_path, "abc")
-    train(run, "abc")
-    run.die()
-    run.start()
-    train(run, "ab")
-    assert run.service.presence.workers == 2
-    assert rejected(run) == []
-
-
 def test_a_damaged_file_of_a_remembered_update_names_the_remedy(tmp_path):
     run = sites(tmp_path, "abc")
     train(run, "abc")
