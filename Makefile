@@ -60,7 +60,7 @@ pytest = scripts/provide-rabbitmq env TMPDIR="$$(scripts/quick-folder)" OMP_WAIT
   OPENBLAS_THREAD_TIMEOUT=4 $(1)/bin/pytest -n $(PARALLEL) --dist worksteal --left-out -m '$(2)'
 
 .DEFAULT_GOAL := help
-.PHONY: help install run test test-thorough test-extras test-cards test-bus test-all test-nightly test-fast coverage test-oldest test-brokers test-pretrained test-compose chaos chaos-processes oracle oracle-torch lint fuzz fuzz-live format \
+.PHONY: help install run test test-thorough test-extras test-gpu test-bus test-all test-nightly test-fast coverage test-oldest test-brokers test-pretrained test-compose chaos chaos-processes oracle oracle-torch lint fuzz fuzz-live format \
   bench bench-peers broker docs wheel images sbom lock clean
 
 help: ## List all commands
@@ -82,7 +82,7 @@ endif
 test-extras: $(EXTRAS)/installed.stamp ## Test with Flower, PyTorch, Lightning, MONAI, scikit-learn, MLflow, W&B and TensorBoard, in .venv-extras
 	@$(call pytest,$(EXTRAS),extras and $(or $(MARKS),not nightly)) $(TESTS) $(ARGS)
 
-test-cards: $(EXTRAS)/installed.stamp ## Test the PyTorch engine on a stand-in for CUDA and MPS (needs Linux and g++)
+test-gpu: $(EXTRAS)/installed.stamp ## Test the PyTorch engine on a stand-in for CUDA and MPS (needs Linux and g++)
 	@scripts/test-gpu $(EXTRAS) $(ARGS)
 
 test-bus: $(DEV) $(CUDA)/installed.stamp ## Count what TensorFlow copies to a stand-in for a GPU (needs gcc; installs 9 GB)

@@ -1,4 +1,4 @@
-"""These tests need the stand-in for a GPU that ``make test-cards`` starts."""
+"""These tests need the stand-in for a GPU that ``make test-gpu`` starts."""
 
 import os
 
