@@ -21,7 +21,8 @@ _ABOVE = 100
 UNDECODED = "\ufffd"
 #: The cause and the remedy for text that is not in UTF-8.
 NO_UTF8 = (
-    "is not text in UTF-8. Save the file as UTF-8, or name its encoding, as in encoding='cp1252'"
+    "is not text in UTF-8. Save the file as UTF-8, or name its encoding, as in encoding='cp1252' "
+    "or 'utf-16-le'"
 )
 #: Labels of a row that sums up the rows above it.
 TOTAL = re.compile(
