@@ -132,9 +132,10 @@ def test_the_figures_are_those_of_the_models_that_users_get(code):
     assert run.loss == rows_of([run.folder])[0]["loss"]
     assert run.loss == pytest.approx(run.clients.exported_loss.mean())
 
-    x = np.random.default_rng(0).normal(size=(120, 4)).astype("float32")
+    # More than a client measures after a training.
+    x = np.random.default_rng(0).normal(size=(600, 4)).astype("float32")
     y = x[:, :3].argmax(axis=1)
-    parts = {"a": (x[:60], y[:60]), "b": (5 - 3 * x[60:], y[60:])}
+    parts = {"a": (x[:300], y[:300]), "b": (5 - 3 * x[300:], y[300:])}
     task = fl.keras_task(run.model_of(client=0), parts, parts)
     keys = (
         SETTINGS

@@ -141,6 +141,12 @@ def client_names(task: Task) -> list[str]:
     return [names[person] if names else str(person) for person in people]
 
 
+def can_measure_all(task: Task, test_indices: Indices) -> bool:
+    """Returns whether it is cheap to measure each client's model once without a sample."""
+    has_owners = task.partition.kind == "natural" and task.test_owners() is not None
+    return has_owners or task.clients * len(test_indices) <= MAX_CLIENTS * OWN_EXAMPLES
+
+
 def personal_metrics(
     task: Task, test_indices: Indices, client: int, measure: Measure, exact: bool
 ) -> dict[str, float]:

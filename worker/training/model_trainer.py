@@ -29,7 +29,12 @@ from fluffle.worker.checks.missing_values import check_finite
 from fluffle.worker.data.nested_arrays import count_examples, labels_of
 from fluffle.worker.metrics.accumulator import naming_examples
 from fluffle.worker.metrics.binary_scores import ScoreCollector
-from fluffle.worker.tasks.per_client_metrics import ByClient, Indices, personal_metrics
+from fluffle.worker.tasks.per_client_metrics import (
+    ByClient,
+    Indices,
+    can_measure_all,
+    personal_metrics,
+)
 from fluffle.worker.tasks.registry import load_task
 from fluffle.worker.tasks.task import Task, examples_of
 from fluffle.worker.training.algorithms.base import After, Given, OfBatch, Turn, TurnOf, check_names
@@ -146,11 +151,11 @@ class ModelTrainer(ABC):
         return clients.of_each(measure)
 
     def evaluate_own(self, weights: Tensors, state: Tensors, client: int) -> dict[str, float]:
-        """Returns the accuracy and the loss of a version with the weights that a client keeps, on
-        the examples that the client measures after its trainings. Raises: as ``evaluate``.
+        """Returns the accuracy and the loss of a version with the weights that a client keeps.
+        They are the run's result. Raises: as ``evaluate``.
         """
         whole = self._whole_of(own_model(self.plan, state, weights), state)
-        found = self._personal_metrics(str(client), whole, After(), 0)
+        found = self._personal_metrics(str(client), whole, After(), 0, is_result=True)
         return {name.removeprefix(PERSONAL): value for name, value in found.items()}
 
     def _measure_all_or_skip(self, whole: Any, part: str, indices: Indices) -> dict[str, float]:
@@ -355,7 +360,7 @@ class ModelTrainer(ABC):
         )
 
     def _personal_metrics(
-        self, client: str, whole: Tensors, after: After, others: int
+        self, client: str, whole: Tensors, after: After, others: int, is_result: bool = False
     ) -> dict[str, float]:
         """Returns the metrics of the client's own model on test examples that resemble the client's
         data. Returns none for a site, if the client has no own model, or if the ``others`` leave no
@@ -369,6 +374,7 @@ class ModelTrainer(ABC):
         if after.classify:
             measure = partial(self._classifier_accuracy, after.classify, whole)
         exact = bool(self.plan.evaluation.by_client)
+        exact |= is_result and can_measure_all(self.task, self._test_indices)
         return personal_metrics(self.task, self._test_indices, int(client), measure, exact)
 
     def _classifier_accuracy(
