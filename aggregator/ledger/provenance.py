@@ -7,15 +7,8 @@
 
 The process that launches a run describes the data, because the aggregator does not read them.
 
-Comments, empty lines and line ends do not count as changes. These changes are not noticed:
-
-- Installed packages, and modules that are loaded with ``importlib``.
-- Files and environment variables that a method reads while it trains or evaluates.
-- Objects of libraries that ``worker/tasks/surroundings/libraries.py`` does not know.
-- First weights that an unseeded script has drawn from another distribution of the same scale.
-- In an array of more than 256 MiB, the examples outside an evenly spaced sample.
-- The code and data of separate workers and sites. Their readers do not restore the earlier order of
-  columns and classes either, as those of the launching process do.
+Comments, empty lines and line ends do not count as changes. ``docs/results.md`` lists the changes
+that are not noticed.
 """
 
 from __future__ import annotations

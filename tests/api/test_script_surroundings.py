@@ -14,7 +14,7 @@ import fluffle as fl
 
 KEYS = {"clients": 2, "versions": 2, "clock": "virtual", "slots": 1, "progress": False}
 SCRIPT = Template("""
-import argparse, dataclasses, functools, time
+import argparse, dataclasses, functools, os, pathlib, time
 import numpy as np
 import fluffle as fl
 $outside
@@ -43,6 +43,15 @@ CHANGES = {
     "object": {"outside": "class B: ...\nA = B()\nA.b = [{1: GIVEN}]", "value": "A.b[0][1]"},
     "one value": {"outside": "X = np.ones(999)\nX[500] = GIVEN", "value": "X.mean()"},
     "many arrays": {"outside": "X = [*np.ones((40, 2))]\nX[7] += GIVEN", "value": "X[7]"},
+    "long list": {"outside": "X = [('a', [1])] * 5000\nX[7] = ('a', [GIVEN])", "value": "X[7][1]"},
+    "many rows": {"outside": "X = [*np.ones((5000, 2))]\nX[7] += GIVEN", "value": "X[7]"},
+    "get": {"outside": "A = {'a': GIVEN}", "value": "A.get('a', 1)"},
+    "new entry": {"outside": "A = [{}, {'a': 2}][GIVEN - 1]", "value": "A.get('a', 1)"},
+    "computed key": {"outside": "A = {'a0': GIVEN}", "value": "A.get('a' + str(client), 1)"},
+    "passed dict": {"outside": "A = {'a': GIVEN}\nf = lambda a, b: a['a']", "value": "f(A, 'b')"},
+    "environ": {"value": "int(os.environ.get('GAIN', 1))"},
+    "getenv": {"outside": "KEY = 'GAIN'", "value": "int(os.getenv(KEY, 1))"},
+    "in environ": {"value": "('GAIN' in os.environ)"},
     "attribute": {"member": "_a = GIVEN", "value": "self._a"},
     "generator": {"outside": "R = np.random.default_rng(GIVEN)", "value": "R.random()"},
     "first weights": {"outside": "W = np.random.default_rng(GIVEN).normal(size=2)", "first": "W"},
@@ -60,6 +69,16 @@ NO_CHANGES = {
     "time": {"outside": "BEGAN = time.time()", "value": "(time.time() > BEGAN)"},
     "other argument": {"outside": "A = argparse.Namespace(a=1, b=GIVEN)", "value": "A.a"},
     "other entry": {"outside": "A = {'a': 1, 'b': GIVEN}", "value": "A['a']"},
+    "get": {"outside": "A = {'a': 1, 'b': GIVEN}", "value": "A.get('a', 1) * A.get('c', 1)"},
+    "log": {
+        "outside": "A = f'{GIVEN}.log'\ndef f():\n  with open(A, 'a') as log:\n    log.write('a')",
+        "value": "(f() or 1)",
+    },
+    "output": {
+        "outside": "A = argparse.Namespace(log=pathlib.Path(f'{GIVEN}.log'))",
+        "value": "A.log.write_text('a')",
+    },
+    "machine": {"value": "len(os.environ['SLURM_JOB_ID'])"},
     "random weights": {"outside": "W = np.random.default_rng().normal(size=2)", "first": "W"},
     "weights drawn inside": {"first": "np.random.default_rng().normal(size=2)"},
 }
@@ -75,9 +94,16 @@ def text_of(parts: dict[str, str]) -> str:
 def cell(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     """Executes a script in this process, and returns its variables."""
     monkeypatch.chdir(tmp_path)
+    monkeypatch.syspath_prepend(tmp_path)
 
     def execute(text: str, given: int) -> dict:
         np.save("given.npy", np.full(2, float(given)))
+        Path("lazy.py").write_text(f"A = {'1' * given}")
+        monkeypatch.delitem(sys.modules, "lazy", raising=False)
+        monkeypatch.setenv("SLURM_JOB_ID", str(given))
+        monkeypatch.setenv("GAIN", str(given))
+        if given == 1:
+            monkeypatch.delenv("GAIN")
         (file := tmp_path / "cell.py").write_text(text)
         module = type(sys)("cell")
         vars(module).update(GIVEN=given, __file__=str(file))
@@ -110,6 +136,67 @@ def test_an_unchanged_script_continues_also_in_the_same_process(parts, cell) -> 
         for versions in (2 * given, 2 * given + 1):
             run = fl.run(task=task, out="run", **KEYS | {"versions": versions})
             assert run.summary["versions"] == versions
+
+
+@pytest.mark.parametrize("place", ["member", "outside"])
+def test_a_module_that_a_function_imports_is_compared(place, cell) -> None:
+    parts = {place: "def gain(*_): import lazy; return lazy.A"}
+    parts["value"] = "self.gain()" if place == "member" else "gain()"
+    # Of a class that no module offers, as of one in a script, a run stores only the text.
+    text = text_of(parts) + "made = Mean\ndel Mean"
+
+    def script(given: int) -> float:
+        return fl.run(task=cell(text, given)["made"], out="run", **KEYS).loss
+
+    assert script(1) == script(1)
+    with pytest.raises(fl.UserError, match=r"lazy\.py (was changed|differs)"):
+        script(2)
+    if place == "member":
+        assert Path("run/code/lazy.py").read_text() == "A = 1"
+
+
+LOADER = """
+import numpy as np
+import torch
+from torch.utils.data import *
+import fluffle as fl
+x = np.random.default_rng(0).normal(size=(3000, 4)).astype("float32")
+weights = np.ones(len(x))
+class Rows(Dataset):
+    def __init__(self, x, transform=torch.nn.Identity()):
+        self.x, self.transform = x, transform
+    def __len__(self):
+        return len(self.x)
+    def __getitem__(self, row):
+        return self.transform(torch.tensor(self.x[row])), row % 2
+class Own(WeightedRandomSampler): ...
+rows, sampler, keys = Rows(x), None, {}
+$change
+train = DataLoader(rows, 64, sampler=sampler, num_workers=GIVEN - 1) if not keys else rows
+made = fl.torch_task(torch.nn.Linear(4, 2), train, Rows(x[:9]), **keys)
+"""
+LOADINGS = {
+    "nothing": "",
+    "one cell": "x[1201, 1] = GIVEN",
+    "weights": "weights[7] = GIVEN; sampler = WeightedRandomSampler(weights, 99)",
+    "subclass": "weights[7] = GIVEN; sampler = Own(weights, 99)",
+    "argument": "weights[7] = GIVEN; keys = {'sampler': WeightedRandomSampler(weights, 99)}",
+    "draws": "sampler = RandomSampler(rows, True, 99 * GIVEN)",
+    "transform": "rows = Rows(x, torch.nn.Hardtanh(-99, 99 * GIVEN))",
+}
+
+
+@pytest.mark.extras
+@pytest.mark.parametrize("change", LOADINGS.values(), ids=LOADINGS)
+def test_what_a_loader_gives_is_compared_but_not_its_workers(change, cell) -> None:
+    def script(given: int) -> float:
+        task = cell(Template(LOADER).substitute(change=change), given)["made"]
+        return fl.run(task=task, out="run", **KEYS | {"versions": 1}).loss
+
+    assert script(1) == script(1 if change else 2)
+    if change:
+        with pytest.raises(fl.UserError, match=r"^The task was changed .* differs"):
+            script(2)
 
 
 def test_a_finished_sweep_is_refused_too(cell) -> None:

@@ -7,7 +7,6 @@ the bytecode to all of them. It executes none of the user's functions.
 
 from __future__ import annotations
 
-import dis
 import hashlib
 import inspect
 import sys
@@ -15,22 +14,23 @@ from argparse import Namespace
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import is_dataclass
-from functools import cache, cached_property, lru_cache, partial
-from itertools import pairwise
+from functools import cache, cached_property, partial
+from importlib.util import resolve_name
 from types import CodeType, FunctionType, MethodType, ModuleType, SimpleNamespace
 from typing import NamedTuple
 
 from fluffle.base.user_frames import OWN_MODULE
 from fluffle.plugins.code_files import is_installed
+from fluffle.plugins.function_uses import instructions, uses_in
 from fluffle.plugins.normalised_code import normalise_code
 
 #: A longer tuple holds data, not settings.
 _LONGEST = 100
-#: The entries of a larger container share its name. Of a huge one, only a sample counts.
+#: The entries of a larger container share its name. Of a huge one, only a sample is followed.
 _NAMED_ENTRIES = 16
 _SAMPLE = 2000
-_LOADS = ("LOAD_GLOBAL", "LOAD_DEREF")
-_STORES = ("STORE_GLOBAL", "STORE_DEREF")
+#: The value of a key that the code asks for, but a dict lacks.
+_ABSENT = "(absent)"
 
 
 class Captured(NamedTuple):
@@ -75,9 +75,20 @@ def is_users(module: str | None) -> bool:
 class Walk:
     """Goes from some values to all that they read."""
 
-    def __init__(self, parts_of: Callable[[Captured], Iterable[Captured] | None]) -> None:
-        """parts_of: returns the parts of a library's object; None for all other values."""
+    def __init__(
+        self,
+        parts_of: Callable[[Captured], Iterable[Captured] | None],
+        without_outputs: bool = False,
+    ) -> None:
+        """parts_of: returns the parts of a library's object; None for all other values.
+
+        without_outputs: leave out the values that only name files to which the code writes.
+        """
         self._parts_of = parts_of
+        self._without_outputs = without_outputs
+        #: The modules that the functions import while they run, and their environment variables.
+        self.imports: set[str] = set()
+        self.environment: set[str] = set()
         #: All names and texts in the functions so far.
         self.words: set[str] = set()
         #: The outer variables that these functions assign, and the attributes of global ones.
@@ -130,7 +141,7 @@ class Walk:
         if (parts := self._parts_of(one)) is not None:
             return parts
         if isinstance(value, dict | list | tuple | set | frozenset):
-            return _entries(one)
+            return entries_of(one)
         is_plain = isinstance(value, Namespace | SimpleNamespace)
         if is_plain or is_users(kind.__module__):
             return self._attributes(one, is_plain or is_dataclass(kind))
@@ -162,18 +173,25 @@ class Walk:
         yield _code_of(one, function)
         yield variable(f"the defaults of {one.name}", function.__defaults__)
         yield variable(f"the keyword defaults of {one.name}", function.__kwdefaults__)
-        uses = _uses_in(function.__code__)
+        uses = uses_in(function.__code__, self._without_outputs)
         self.modules.add(module)
         self.words |= uses.words
         self.changed |= uses.changed | uses.assigned_to_globals
         self.assigned |= uses.assigned
         named |= {key: function.__globals__[key] for key in uses.read & function.__globals__.keys()}
+        self.environment |= uses.environment
+        self.environment |= {
+            name for key in uses.environment_by if type(name := named.get(key)) is str
+        }
+        for name in uses.imports:
+            with suppress(ImportError):  # the function reports it
+                self.imports.add(resolve_name(name, function.__globals__.get("__package__")))
         # What a function changes, such as a counter, is no setting.
-        for key in sorted(named.keys() - uses.changed):
+        for key in sorted(named.keys() - uses.changed - uses.outputs):
             found = variable(key, value := named[key])
             if type(value) is dict and key not in uses.read_whole:
-                entries = sorted(uses.words & value.keys())
-                yield from (found.part(f".{word}", value[word], True) for word in entries)
+                for word in sorted(word for name, word in uses.keys if name == key):
+                    yield found.part(f".{word}", value.get(word, _ABSENT), word in value)
             elif not key.startswith("__"):
                 yield found
 
@@ -185,7 +203,8 @@ def _members(kind: type) -> Iterator[Captured]:
             yield variable(f"{kind.__name__}.{name}", member)
 
 
-def _entries(one: Captured) -> Iterator[Captured]:
+def entries_of(one: Captured) -> Iterator[Captured]:
+    """Yields the parts of a container."""
     value = one.value
     if isinstance(value, Mapping):
         yield one.part("", hash_of([key for key in value if is_constant(key)]))
@@ -211,50 +230,7 @@ def _code_of(one: Captured, function: FunctionType) -> Captured:
             return one.part("", normalise_code(inspect.getsource(function).encode()), True)
     steps = [
         (step.opname, sorted(map(ascii, value)) if isinstance(value, frozenset) else value)
-        for step in _instructions(function.__code__)
+        for step in instructions(function.__code__)
         if not isinstance(value := step.argval, CodeType)
     ]
     return one.part(" (Python {}.{})".format(*sys.version_info), hash_of(steps), True)
-
-
-class _Uses(NamedTuple):
-    """The names in a function."""
-
-    words: frozenset[str]
-    #: Its global variables, and the variables that it reads otherwise than by ``name["key"]``.
-    read: frozenset[str]
-    read_whole: frozenset[str]
-    #: The outer variables and the attributes that it assigns.
-    changed: frozenset[str]
-    assigned: frozenset[str]
-    assigned_to_globals: frozenset[str]
-
-
-@lru_cache(maxsize=1024)
-def _uses_in(code: CodeType) -> _Uses:
-    steps = [*_instructions(code)]
-
-    def names(*operations: str) -> frozenset[str]:
-        return frozenset(step.argval for step in steps if step.opname in operations)
-
-    whole = [
-        step.argval
-        for step, following in pairwise(steps)
-        if step.opname in _LOADS
-        and not (following.opname == "LOAD_CONST" and isinstance(following.argval, str))
-    ]
-    words = frozenset(step.argval for step in steps if isinstance(step.argval, str))
-    to_globals = frozenset(
-        following.argval
-        for step, following in pairwise(steps)
-        if (step.opname, following.opname) == ("LOAD_GLOBAL", "STORE_ATTR")
-    )
-    read = names("LOAD_GLOBAL")
-    return _Uses(words, read, frozenset(whole), names(*_STORES), names("STORE_ATTR"), to_globals)
-
-
-def _instructions(code: CodeType) -> Iterator[dis.Instruction]:
-    yield from (step for step in dis.get_instructions(code) if step.opname != "EXTENDED_ARG")
-    for constant in code.co_consts:
-        if isinstance(constant, CodeType):
-            yield from _instructions(constant)

@@ -12,6 +12,7 @@ import inspect
 import re
 import site
 import sys
+import textwrap
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import lru_cache
@@ -46,6 +47,20 @@ def files_of(names: Iterable[str], folder: Path, own_first: bool = False) -> Cod
         else:
             files |= _files_of_class(defined_here)
     return dict(sorted(files.items()))
+
+
+def files_of_modules(modules: Iterable[str]) -> CodeFiles:
+    """Returns the files of those modules that are the user's, with all that they import."""
+    installed = {*site.getsitepackages(), site.getusersitepackages()}
+    roots = [Path(entry).absolute() for entry in sys.path if entry not in installed]
+    files: CodeFiles = {}
+    for module in modules:
+        for root in () if is_installed(module) else roots:
+            if paths := [*_files_of_module(module, root)]:
+                for path in paths:
+                    files |= _with_imports(path, root, Path.read_bytes)
+                break
+    return files
 
 
 def hashes_of(files: Mapping[str, bytes]) -> dict[str, str]:
@@ -96,11 +111,15 @@ def comments_on(texts: Iterable[str], kinds: Iterable[type]) -> str:
 
 
 def _files_of_class(kind: type) -> CodeFiles:
-    """Returns the source text of a class that was passed as an object. If the class was imported
-    from a user's module, the result also has that module's files.
+    """Returns the source text of a class that was passed as an object, and the modules that this
+    text imports. If the class was imported from a user's module, the result also has that module's
+    files.
     """
     files: CodeFiles = {}
-    if text := _source_of(kind) + vars(kind).get(GIVEN, ""):
+    source = _source_of(kind)
+    if text := source + vars(kind).get(GIVEN, ""):
+        imports = _imports_in(textwrap.dedent(source).encode())
+        files |= files_of_modules(name for name, level in imports if not level)
         files[f"{kind.__name__}.py"] = text.encode()
     module = sys.modules.get(kind.__module__)
     is_imported = kind.__module__ != "__main__" and getattr(module, kind.__name__, None) is kind

@@ -5,24 +5,39 @@ An object of an unknown kind, such as a logger or an open file, has no parts.
 
 from __future__ import annotations
 
+import hashlib
+import os
 import sys
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from enum import Enum
 from functools import partial
+from itertools import islice
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
-from fluffle.plugins.captured_globals import Captured, is_constant, is_users
-from fluffle.worker.data.fingerprints import sample_of
+from fluffle.plugins.captured_globals import Captured, entries_of, is_constant, is_users
+from fluffle.worker.data.fingerprints import MAX_BYTES, bytes_of, sample_of
 from fluffle.worker.keras_internals import direct_layers_of, keras_seed
 from fluffle.worker.tasks.torch.description import set_later
 from fluffle.worker.torch_internals import writes_to
 
 #: Packages whose objects have their settings and their data in public attributes.
-_OPEN = ("sklearn.", "scipy.sparse.", "torch.utils.data.dataset", "torchvision.")
+_LOADING = (
+    "torch.utils.data.dataset",
+    "torch.utils.data.sampler",
+    "torch.utils.data.distributed",
+    "torchvision.",
+    "monai.transforms.",
+)
+_OPEN = ("sklearn.", "scipy.sparse.", *_LOADING)
+#: What a ``DataLoader`` gives follows from these. ``num_workers`` only suits the machine.
+_OF_LOADER = ("dataset", "sampler", "batch_sampler", "collate_fn", "generator")
+#: A longer list is hashed in one pass, up to this number of values in it.
+_LONG = 1000
+_MAX_VALUES = 200_000
 #: Of a model's larger weight, only evenly spaced values are measured.
 _WEIGHT_VALUES = 2**18
 
@@ -47,6 +62,12 @@ def parts_of(one: Captured) -> Iterable[Captured] | None:
         return _of_module(one)
     if _is(value, "torch.optim", "Optimizer"):
         return [one.part("", type(value).__name__), one.part(".defaults", value.defaults)]
+    if _is(value, "torch.utils.data", "DataLoader"):
+        return [one.part(f".{name}", getattr(value, name, None)) for name in _OF_LOADER]
+    if _is(value, "torch", "Generator"):
+        return [one.part("", seed if (seed := value.initial_seed()) < 2**32 else None)]
+    if type(value) in (list, tuple, dict) and len(value) > _LONG:
+        return _of_long(one)
     if _is(value, "keras", "Layer"):
         return _of_layer(one)
     if _is(value, "pandas", "DataFrame") or _is(value, "pandas", "Series"):
@@ -63,9 +84,54 @@ def parts_of(one: Captured) -> Iterable[Captured] | None:
         return [one.part("", np.asarray(value))]
     if module.startswith("fluffle.worker.data.") and hasattr(value, "x"):
         return [one.part(".x", value.x), one.part(".y", getattr(value, "y", None))]
-    if module.startswith(_OPEN):
-        return [one.part("", type(value).__name__), *_public(one)]
+    if module.startswith("monai.data.") and _is(value, "monai.data", "Dataset"):
+        return [one.part(f".{name}", getattr(value, name, None)) for name in ("data", "transform")]
+    if module.startswith(_OPEN) or (is_users(module) and _inherits_loading(type(value))):
+        return _of_open(one)
     return None
+
+
+def _inherits_loading(kind: type) -> bool:
+    """Returns whether a library's code reads attributes that the user's code need not name."""
+    return any(
+        one.__module__.startswith(_LOADING) and "__init__" in vars(one) for one in kind.__mro__
+    )
+
+
+def _of_open(one: Captured) -> Iterator[Captured]:
+    value: Any = one.value
+    kind: type = type(value)
+    is_own = is_users(kind.__module__)
+    yield one.part("", kind if is_own else kind.__name__)
+    yield from _public(one)
+    for name, part in getattr(value, "__dict__", {}).items():
+        is_private = name[0] == "_" and name not in set_later(kind)
+        if is_private and (is_own or name == "_num_samples"):  # of a RandomSampler
+            yield one.part(f".{name}", part)
+
+
+def _of_long(one: Captured) -> Iterator[Captured]:
+    """The walk follows only a sample of the entries, so hash the plain data in all of them."""
+    yield from entries_of(one)
+    digest, size = hashlib.sha256(), 0
+    tensor = getattr(sys.modules.get("torch"), "Tensor", ())
+    waiting: list[Any] = [one.value]
+    for value in waiting:  # it grows
+        if isinstance(value, list | tuple | dict):
+            entries = value.values() if isinstance(value, dict) else value
+            waiting += islice(entries, _MAX_VALUES - len(waiting))
+        elif isinstance(value, (np.ndarray, np.generic, tensor)):
+            array = _values_of(value.detach()) if isinstance(value, tensor) else np.asarray(value)
+            if (size := size + array.nbytes) > MAX_BYTES:
+                break
+            digest.update(bytes_of(array))
+        elif is_constant(value) and not (isinstance(value, str) and os.path.isabs(value)):
+            digest.update(f"{value!a},".encode())
+    yield one.part("", digest.hexdigest())
+
+
+def _values_of(tensor: Any) -> Any:
+    return (tensor.float() if "bfloat" in str(tensor.dtype) else tensor).cpu().numpy()
 
 
 def _is(value: object, module: str, name: str) -> bool:
@@ -88,8 +154,7 @@ def _of_table(one: Captured) -> Iterator[Captured]:
 
 def _of_tensor(one: Captured, is_weight: bool) -> Iterator[Captured]:
     tensor: Any = one.value
-    values = _thinned(tensor.detach()) if is_weight else tensor.detach()
-    values = (values.float() if "bfloat" in str(values.dtype) else values).cpu().numpy()
+    values = _values_of(_thinned(tensor.detach()) if is_weight else tensor.detach())
     seed = sys.modules["torch"].initial_seed()
     # PyTorch's own seed is a large random number. A new layer writes once to each weight.
     weight = Weight(values, seed if seed < 2**32 else None, lambda: writes_to(tensor) <= 1)

@@ -21,10 +21,22 @@ from pathlib import Path, PurePath
 import numpy as np
 from numpy.typing import NDArray
 
+from fluffle.base.syntax import safe_parsing
 from fluffle.base.user_frames import OWN_MODULE
-from fluffle.plugins.captured_globals import Captured, Walk, hash_of, is_constant, variable
+from fluffle.plugins.captured_globals import (
+    Captured,
+    Walk,
+    hash_of,
+    is_constant,
+    is_users,
+    variable,
+)
+from fluffle.plugins.code_files import files_of_modules
+from fluffle.plugins.function_uses import uses_in
+from fluffle.plugins.normalised_code import normalise_code
 from fluffle.schemas.metadata.surroundings import DATA_MARK, Draw, Surroundings, joined
 from fluffle.worker.data.fingerprints import bytes_of, sample_of
+from fluffle.worker.tasks.surroundings.environment import environment_variables
 from fluffle.worker.tasks.surroundings.libraries import TorchValues, Weight, parts_of
 from fluffle.worker.tasks.surroundings.script_text import ScriptFacts, facts_of_script
 from fluffle.worker.tasks.task import Task
@@ -52,15 +64,25 @@ class Snapshot:
         self._hashes: dict[str, list[str]] = defaultdict(list)
         self._roots: dict[str, set[int]] = defaultdict(set)
         self._arrays: list[Captured] = []
-        walk = Walk(parts_of)
+        walk = Walk(parts_of, without_outputs=True)
         for kind in kinds:
             # The settings of a file are in its text.
             is_in_file = kind.__module__.startswith(OWN_MODULE)
-            for one in walk.leaves([variable(kind.__name__, kind)]):
+            for one in walk.leaves([variable(kind.__name__, kind), *_options_of(kind)]):
                 self._add(one, is_setting=one.is_named and not is_in_file)
         for one in walk.leaves(_kept_by(task, walk.assigned)):
             if not is_constant(one.value):  # they may follow from the run, as its folder does
                 self._add(one, is_setting=False)
+        for one in _set_in_imports(walk):
+            self._add(one, is_setting=False)
+        #: The modules that functions import while they run. Importing them here would execute them.
+        self._files = files_of_modules(walk.imports)
+        for content in self._files.values():
+            with suppress(SyntaxError, ValueError), safe_parsing():
+                walk.environment |= uses_in(compile(content, "", "exec")).environment
+        for one in environment_variables(walk.environment):
+            self._hashes[one.name].append(hash_of(None if _is_of_machine(one.value) else one.value))
+            self._roots[one.name].add(one.root)
 
     def again(self) -> Snapshot:
         """Returns the present values. All that differ have been changed by the run."""
@@ -75,6 +97,8 @@ class Snapshot:
         """Returns what a run stores and compares."""
         state = {name for name, roots in self._roots.items() if _state.get(name) == roots}
         hashes = {name: found for name, found in sorted(self._hashes.items()) if name not in state}
+        for name, content in self._files.items():
+            hashes[f"the file {name}"] = [DATA_MARK + hash_of(normalise_code(content))]
         draws = {name: one for name, one in self._draws() if name in hashes}
         has_state = any(one.name in state for one in self._arrays)
         may_vary = bool(draws) or has_state or self._script.draws_unseeded
@@ -83,6 +107,8 @@ class Snapshot:
 
     def _add(self, one: Captured, is_setting: bool) -> None:
         name, value = one.name, one.value
+        if type(value) is tuple and not is_setting:  # such as an image's path with its label
+            value = tuple(part for part in value if not (type(part) is str and os.path.isabs(part)))
         if isinstance(value, PurePath) or (isinstance(value, str) and os.path.isabs(value)):
             if os.path.isabs(value) and not is_setting:  # a project and its data may be moved
                 return
@@ -153,6 +179,24 @@ class Snapshot:
 
 def _draw(array: NDArray[np.floating], seed: int | None) -> Draw:
     return Draw(seed=seed, size=array.size, scale=np.sqrt(np.mean(np.square(array, dtype=float))))
+
+
+def _options_of(kind: type) -> Iterator[Captured]:
+    """Yields what the class statement of a task has stated, such as a sampler."""
+    internals = getattr(kind, "_fluffle", None)
+    options = getattr(getattr(internals, "loading", None), "__dict__", {})
+    for name, value in (options | {"groups": getattr(internals, "groups", None)}).items():
+        if internals is not None:
+            yield variable(f"the option {name}", value, is_named=False)
+
+
+def _set_in_imports(walk: Walk) -> Iterator[Captured]:
+    """A script may have set constants in a module that a function imports."""
+    for name in sorted(filter(is_users, walk.imports & sys.modules.keys())):
+        module = variable(name, sys.modules[name], is_named=False)
+        for key in sorted((walk.words - walk.changed) & vars(module.value).keys()):
+            if is_constant(value := getattr(module.value, key)) and not key.startswith("__"):
+                yield module.part(f".{key} (imported)", value)
 
 
 def _kept_by(task: Task | None, assigned: set[str]) -> Iterator[Captured]:
