@@ -175,6 +175,7 @@ def test_a_message_tells_of_its_trace_where_there_is_one_and_else_is_as_ever(
     told = {"traceparent", "trace_sent_us"} & headers.keys()
     assert told == ({"traceparent", "trace_sent_us"} if on else set())
     told |= {"experiment", "task_sha256", "plain_task_sha256"}  # the task of version 0
+    assert headers.pop("only_for") == "*"
     assert {k: v for k, v in headers.items() if k not in told} == assignment.headers()
 
 
