@@ -189,6 +189,8 @@ LOADINGS = {
 @pytest.mark.extras
 @pytest.mark.parametrize("change", LOADINGS.values(), ids=LOADINGS)
 def test_what_a_loader_gives_is_compared_but_not_its_workers(change, cell) -> None:
+    pytest.importorskip("torch")
+
     def script(given: int) -> float:
         task = cell(Template(LOADER).substitute(change=change), given)["made"]
         return fl.run(task=task, out="run", **KEYS | {"versions": 1}).loss
