@@ -273,6 +273,8 @@ LOADS = {
 )
 @pytest.mark.parametrize("first", ["random", "partly loaded", "seeded"])
 def test_other_first_weights_are_refused_but_another_draw_is_not(framework, first, cell) -> None:
+    if framework == "torch":
+        pytest.importorskip("torch")
     before = "seed(GIVEN)" if first == "seeded" else ""
     after = LOADS[framework] if first == "partly loaded" else ""
     text = DATA + Template(MODELS[framework]).substitute(before=before, after=after)

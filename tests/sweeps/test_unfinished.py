@@ -26,14 +26,18 @@ pytestmark = pytest.mark.slow
 
 #: The accuracy rises with the version, and the higher rate is better. A file ends one run early.
 RISING = """
-import os, signal
+import itertools, os, signal, time
 from pathlib import Path
+
+SIGNALS = itertools.count()
 
 class Rising(Clouds):
     def train(self, weights, client, rng, state):
         if (self.rate, self.seed) == (0.5, 44) and weights["b"][0] > 0 and Path("end").exists():
             if name := Path("end").read_text():
-                os.kill(os.getpid(), getattr(signal, name))
+                if next(SIGNALS) == 0:  # a second Ctrl-C would end the run without a record
+                    os.kill(os.getpid(), getattr(signal, name))
+                    time.sleep(0.2)
             else:
                 raise ValueError("diverged")
         weights["b"] += 1

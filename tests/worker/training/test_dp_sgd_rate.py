@@ -61,7 +61,7 @@ def test_a_regression_comes_near_its_optimum_with_any_norm(framework, rows, norm
     y = (x @ [[1.0], [-2.0], [0.5]] + rng.normal(size=(len(x), 1))).astype("float32")
     data = (x[1000:], y[1000:]), (x[:1000], y[:1000])
     if framework == "torch":
-        from torch import nn
+        nn = pytest.importorskip("torch").nn
 
         task = fl.torch_task(lambda: nn.Linear(3, 1), *data, loss=nn.MSELoss())
     else:
