@@ -24,6 +24,11 @@ def is_legacy_record(record: Mapping[str, Any]) -> bool:
     return not BEGUN.keys() <= record.keys()
 
 
+def began_before_0_9(record: Mapping[str, Any]) -> bool:
+    """record: as for ``is_legacy_record``."""
+    return bool(record.get("defaults_of", "0.3.0") == "0.3.0")  # the value of 0.3.0 to 0.8.0
+
+
 def upgrade_tables(document: Mapping[str, Any]) -> Mapping[str, Any]:
     """Returns the tables of a stored experiment. If a default has changed since the experiment was
     stored, the key gets the earlier default.

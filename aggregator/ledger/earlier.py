@@ -16,7 +16,7 @@ from fluffle.aggregator.strategies.methods.balanced.strategy import BalancedPara
 from fluffle.aggregator.strategies.methods.paced import PacedKeys
 from fluffle.plugins.code_files import hashes_of
 from fluffle.schemas import Experiment, UserError
-from fluffle.schemas.earlier import BEGUN
+from fluffle.schemas.earlier import BEGUN, began_before_0_9
 from fluffle.schemas.metadata.provenance import (
     FIRST_RELEASE,
     SECOND_RELEASE,
@@ -176,7 +176,7 @@ def refuse_preview_noise(meta: Mapping[str, str]) -> None:
 
 def lost_writes_note(meta: Mapping[str, str], experiment: Experiment) -> str:
     """Returns the end of a failed replay's line, if the run may be sound all the same."""
-    is_early = meta.get("defaults_of", "0.3.0") == "0.3.0"  # 0.3.0 to 0.8.0 have stored this value
+    is_early = began_before_0_9(meta)
     if not is_early or (is_built_in(experiment) and not experiment.aggregation.plateau_patience):
         return ""
     return (

@@ -20,6 +20,7 @@ import numpy as np
 from fluffle.aggregator.ledger.client_rows import EXPORTED, stored_rows
 from fluffle.aggregator.ledger.reader import LedgerReader
 from fluffle.schemas import Experiment
+from fluffle.schemas.earlier import began_before_0_9
 from fluffle.schemas.metrics.client_spread import CLIENT, GLOBAL, MEASURES, PERSONAL, spread
 
 Metrics = dict[str, float]
@@ -118,6 +119,8 @@ def exported_metrics(ledger: LedgerReader) -> Metrics:
     them; nothing if these were not measured.
     """
     if ledger.meta["status"] != "finished" or not keeps_layers(ledger.experiment):
+        return {}
+    if began_before_0_9(ledger.meta):  # the finished runs of its sweep may lack these figures
         return {}
     last = ledger.latest_version()
     rows = {
