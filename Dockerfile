@@ -25,6 +25,7 @@ RUN pip wheel --no-deps --no-build-isolation --wheel-dir /wheel .
 
 # Collects what the images install. They are built again only if these files change.
 FROM wheel AS lists
+ARG PIP_INDEX_URL
 COPY requirements requirements
 # choose_list.py decodes a project's requirements with this package.
 RUN sed -n '/^webencodings==/,/[^\\]$/p' requirements/aggregator.txt > /tmp/decoder.txt \
