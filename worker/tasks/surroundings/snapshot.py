@@ -41,6 +41,8 @@ from fluffle.worker.tasks.surroundings.libraries import TorchValues, Weight, par
 from fluffle.worker.tasks.surroundings.script_text import ScriptFacts, facts_of_script
 from fluffle.worker.tasks.task import Task
 
+#: A task's metrics only measure the model, and a finished run says which of them it lacks.
+_METRICS = re.compile(r"\w*Task\.metrics\b")
 _DEVICE = re.compile(r"(cpu|cuda|mps)(:\d+)?")
 #: A time in a script's variable is at most so many seconds old.
 _RECENT_S = 7 * 86400
@@ -107,6 +109,8 @@ class Snapshot:
 
     def _add(self, one: Captured, is_setting: bool) -> None:
         name, value = one.name, one.value
+        if _METRICS.match(name):
+            return
         if type(value) is tuple and not is_setting:  # such as an image's path with its label
             value = tuple(part for part in value if not (type(part) is str and os.path.isabs(part)))
         if isinstance(value, PurePath) or (isinstance(value, str) and os.path.isabs(value)):
