@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 import logging
+import subprocess
+import sys
 
 import numpy as np
 import pytest
@@ -21,6 +23,22 @@ pytestmark = pytest.mark.extras
 
 TOKENS = torch.tensor([[1, 2], [1, 3]])
 SMALL = {"clients": 2, "slots": 1, "versions": 2, "clock": "virtual", "progress": False}
+UNSEEDED = """
+import sys
+import peft, torch, transformers
+import fluffle as fl
+
+def trained(versions):
+    torch.seed()
+    base = transformers.BertForSequenceClassification.from_pretrained(sys.argv[1])
+    model = peft.get_peft_model(base, peft.LoraConfig(task_type="SEQ_CLS", r=2))
+    texts = [{"input_ids": torch.tensor([1, 2 + i % 2]), "labels": i % 2} for i in range(40)]
+    task = fl.torch_task(model, texts, texts[:10], step=lambda model, batch: model(**batch))
+    return fl.run(task=task, out="run", clients=2, slots=1, versions=versions, clock=sys.argv[2])
+
+began = trained(2).weights()
+assert all((began[name] == one).all() for name, one in trained(3).weights(2).items())
+"""
 
 
 def texts(count):
@@ -102,8 +120,10 @@ def test_a_client_exports_its_own_adapter(base, tmp_path):
     model = adapted(base)
     model.load_state_dict(load_file(run.export("safetensors", client=0)))
     assert torch.equal(logits(loaded(base, first)), logits(model))
-    with pytest.raises(fl.UserError, match="is not the folder of an adapter"):
-        run.export("peft", client=0, out=tmp_path)
+    (tmp_path / "notes").mkdir()
+    (tmp_path / "notes" / "mine.txt").touch()
+    with pytest.raises(fl.UserError, match="is not a folder with adapter_config"):
+        run.export("peft", client=0, out=tmp_path / "notes")
 
 
 def test_a_trained_weight_outside_the_adapter_is_not_lost(base, tmp_path, caplog):
@@ -179,10 +199,12 @@ def test_a_head_for_other_classes_is_replaced_with_the_tasks(base, tmp_path, cap
 
 @pytest.mark.parametrize("clock", ["virtual", "real"])
 def test_a_script_without_a_seed_continues_its_run(base, tmp_path, clock):
-    began = trained(adapted(base, seed=1), tmp_path, clock=clock).weights()
-    run = trained(adapted(base, seed=2), tmp_path, clock=clock, versions=3)
-    assert run.summary["versions"] == 3
-    assert all(np.array_equal(began[name], one) for name, one in run.weights(2).items())
+    # A script of its own, because one that loads weights may have loaded other ones.
+    (tmp_path / "script.py").write_text(UNSEEDED)
+    words = [sys.executable, "script.py", base, clock]
+    done = subprocess.run(words, cwd=tmp_path, capture_output=True, text=True)
+    assert done.returncode == 0, done.stderr
+    assert fl.load(tmp_path / "run").summary["versions"] == 3
 
 
 def test_other_frozen_weights_are_refused_before_the_folder_changes(base, tmp_path):
@@ -190,7 +212,7 @@ def test_other_frozen_weights_are_refused_before_the_folder_changes(base, tmp_pa
     summary = json.loads((tmp_path / "summary.json").read_text())
     other = adapted(base)
     other.bert.embeddings.word_embeddings.weight.data[7] += 1  # no trial batch has this token
-    with pytest.raises(fl.UserError, match="cannot continue: the frozen weights"):
+    with pytest.raises(fl.UserError, match=r"word_embeddings\.weight differs"):
         trained(other, tmp_path, versions=3)
     assert json.loads((tmp_path / "summary.json").read_text()) == summary
     assert fl.load(tmp_path).status == "finished"

@@ -399,7 +399,7 @@ def test_a_site_refuses_a_softmax_of_one_output_whatever_its_labels(engine: str,
 
 
 def task_with_loss(engine: str, kind: str, data: Any) -> type:
-    """Only a loss of the kinds "default" and "cast" takes any dtype."""
+    """Only a loss of the kinds "default", "cast" and "partial" takes any dtype."""
     if kind == "default":
         return task_of(engine, data)
     if engine == "torch":
@@ -441,10 +441,11 @@ def test_a_sites_whole_targets_suit_each_loss(engine: str, tmp_path: Path, caplo
             experiment = experiment_of(task_with_loss(engine, kind, data.examples))
             return summed(make_tried_trainer(Plan.of(experiment, "delta")))
 
-    for kind in ("default", "cast"):  # so a patient with a fraction changes nothing for the others
+    # So a patient with a fraction changes nothing for the others.
+    for kind in ["default", "cast", *(["partial"] if engine == "torch" else [])]:
         np.testing.assert_array_equal(step(kind), step(kind, target_kind="numbers"))
     assert "does not cover" not in caplog.text
-    for kind in ["model", *(["object", "partial", "margin"] if engine == "torch" else [])]:
+    for kind in ["model", *(["object", "margin"] if engine == "torch" else [])]:
         caplog.clear()
         assert step(kind).any()
         assert "which [dp_sgd] does not cover" in caplog.text
