@@ -69,7 +69,7 @@ experiment.versions = 3
 task = { name = "keras_model.py:Points", clients = 3, validation = 0.0 }
 training = { optimizer = "sgd", learning_rate = 0.1, epochs = 2, keep_state = true }
 participation = { mode = "cohort", sampling_rate = 1.0 }
-aggregation.strategy = "mine.py:Body"
+aggregation = { strategy = "mine.py:Body", keep_versions = 4 }
 """
 
 
