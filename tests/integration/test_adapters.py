@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import logging
+import shutil
 import subprocess
 import sys
 
@@ -216,6 +217,29 @@ def test_other_frozen_weights_are_refused_before_the_folder_changes(base, tmp_pa
         trained(other, tmp_path, versions=3)
     assert json.loads((tmp_path / "summary.json").read_text()) == summary
     assert fl.load(tmp_path).status == "finished"
+
+
+def test_other_frozen_weights_from_a_file_are_refused_too(base, tmp_path):
+    folder = shutil.copytree(base, tmp_path / "base")
+
+    def model():
+        return adapted(folder)
+
+    run = trained(model, tmp_path / "run")
+    summary = (run.folder / "summary.json").read_text()
+    other = transformers.BertModel.from_pretrained(base)
+    other.embeddings.word_embeddings.weight.data[7] += 1
+    other.save_pretrained(folder)
+    with pytest.raises(fl.UserError, match="has other first weights"):
+        trained(model, run.folder, versions=3)
+    # A stored run may have no record of its first weights.
+    stages = run.folder / "provenance.json"
+    stored = json.loads(stages.read_text())
+    del stored[0]["trial"]["first_weights"]
+    stages.write_text(json.dumps(stored))
+    with pytest.raises(fl.UserError, match="cannot continue: the frozen weights"):
+        trained(model, run.folder, versions=3)
+    assert (run.folder / "summary.json").read_text() == summary
 
 
 def test_the_hash_of_an_earlier_release_includes_the_replaced_head(base):
