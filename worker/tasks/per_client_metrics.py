@@ -55,7 +55,7 @@ class ByClient:
         count for each client.
         """
         clients = measured_clients(task) if only is None else np.array([only])
-        owners = task.test_owners() if task.partition.kind == "natural" else None
+        owners = _test_owners(task)
         if owners is not None:
             owners = renumbered_owners(owners, task.owners())
         #: Whether each client has its own test examples.
@@ -143,7 +143,7 @@ def client_names(task: Task) -> list[str]:
 
 def can_measure_all(task: Task, test_indices: Indices) -> bool:
     """Returns whether it is cheap to measure each client's model once without a sample."""
-    has_owners = task.partition.kind == "natural" and task.test_owners() is not None
+    has_owners = _test_owners(task) is not None
     return has_owners or task.clients * len(test_indices) <= MAX_CLIENTS * OWN_EXAMPLES
 
 
@@ -165,6 +165,11 @@ def personal_metrics(
     shares = np.array([[weight for _, weight in used]])
     means = _weighted_means([measure(group) for group, _ in used], shares)
     return {PERSONAL + name: float(values[0]) for name, values in means.items()}
+
+
+def _test_owners(task: Task) -> Any:
+    """Returns the owner of each test example; None unless the clients are these owners."""
+    return task.test_owners() if task.partition.kind == "natural" else None
 
 
 def _weighted_means(

@@ -124,7 +124,7 @@ def check_ended(runs: Iterable[RunContext], slots: int) -> None:
                 pass
 
 
-def measure_by_client(runs: Sequence[RunContext], slots: int) -> None:
+def measure_finished(runs: Sequence[RunContext], slots: int) -> None:
     """Measure what the table needs of these ended runs: a result that has no test figures yet, and,
     if some runs have own models, the others' results by client.
     """

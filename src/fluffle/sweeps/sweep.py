@@ -47,7 +47,7 @@ from fluffle.sweeps.plan import (
 )
 from fluffle.sweeps.planned_run import PlannedRun
 from fluffle.sweeps.random_search import Range, resolve_grid
-from fluffle.sweeps.run_execution import LocalRuns, check_ended, measure_by_client, sites_of
+from fluffle.sweeps.run_execution import LocalRuns, check_ended, measure_finished, sites_of
 from fluffle.sweeps.run_statuses import DONE, has_ended, reason_of, status_of
 from fluffle.sweeps.scheduler import reset_failed_runs, run_pending
 from fluffle.sweeps.tuning import TUNING, Tune, Tuning
@@ -561,7 +561,7 @@ def sweep(
         if not ended.plan.cells:  # all tuning runs have failed
             return
         work(ended.plan, folder)
-        measure_by_client([*_finished(folder, ended.plan)], slots)
+        measure_finished([*_finished(folder, ended.plan)], slots)
         if cells := _final_runs_or_warn(ended):
             final = replace(ended.plan, cells=cells, halving=None)
             reset_failed_runs(folder, final)
