@@ -320,6 +320,12 @@ class Evaluation(Message):
     diverged: Literal[True] | None = None
     #: A site's scores, if its policy shares them.
     auc_bins: AucBins | None = None
+    #: Only from a site, as in ``OptionalFacts``.
+    data_edition: Count | None = None
+    version_in_use: Count | None = None
+    #: The version that the site has used so far, and its metrics on exactly the same examples.
+    compared_version: Count | None = None
+    compared_metrics: Metrics | None = None
 
     def headers(self) -> dict[str, int | str]:
         """See ``Message``. Each of the ``EVALUATION_FIELDS`` has a header."""
@@ -357,13 +363,15 @@ class Event(Message):
     #: unable: this worker cannot take part, and ``reason`` says why.
     #: left, with a ``reason``: it stands by, and may join again.
     #: evaluating: an evaluator begins to measure ``version``.
-    kind: Literal["joined", "training", "left", "unable", "evaluating"]
+    #: new_data: a site has read the rows of ``data_edition``, and has not trained on them yet.
+    kind: Literal["joined", "training", "left", "unable", "evaluating", "new_data"]
     worker: Name
     client: Name | None = None
     slots: Slots | None = None
     peak_rss_mb: FiniteFloat | None = None
     reason: Text | None = None
     version: Count | None = None
+    data_edition: Count | None = None
 
 
 class StateRequest(Message):

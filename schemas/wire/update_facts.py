@@ -75,6 +75,10 @@ class OptionalFacts(Strict):
     download_s: NonNegative | None = None
     #: How long the upload of this slot's last update took, because no update can know its own.
     upload_s: NonNegative | None = None
+    #: Grows with each change of a site's rows. None stands for the rows with which it began.
+    data_edition: Count | None = None
+    #: The version in the site's model file, after the site has judged ``base_version``.
+    version_in_use: Count | None = None
 
     def optional_facts(self) -> dict[str, Any]:
         """Returns the optional facts that have a value, by name."""
