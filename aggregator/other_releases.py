@@ -2,7 +2,8 @@
 
 Processes up to 0.9.0 compare no number, so the leader must stop them with what they do read. They
 cannot read a model that has a ``release``. Their workers pass every turn with the header
-``ONLY_FOR``, and end when they take a ``DISMISSAL``. So none of them holds or loses a turn.
+``ONLY_FOR``, and end when they take a ``DISMISSAL``. So none of them holds or loses a turn. A
+dismissal is for any such worker, so it may end one that has sent nothing, and is never named here.
 """
 
 from __future__ import annotations

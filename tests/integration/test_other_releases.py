@@ -11,16 +11,15 @@ import pytest
 import fluffle as fl
 from fluffle.schemas.wire.protocol import RELEASE
 from fluffle.site import audit_log
-from tests.cli import says
 from tests.integration.endings import ends
-from tests.integration.processes import version, wait_until
+from tests.integration.processes import wait_until
 from tests.integration.releases import RELEASE_0_9, Process, checked_out
 from tests.integration.study_federation import wards as wards
 
 pytestmark = [pytest.mark.rabbitmq, pytest.mark.slow]
 
 BOTH = re.compile(rf"has Fluffle {re.escape(RELEASE)}, but .* has Fluffle 0\.9\.0 or older")
-#: A client's training waits while the file "hold" exists.
+#: A client's training makes the file "begun", and waits while the file "hold" exists.
 TASK = """
 import os, time
 import numpy as np
@@ -30,6 +29,7 @@ class Counting(ArrayTask):
     def weights(self):
         return {"w": np.zeros(3, np.float32)}
     def train(self, weights, client, rng, state):
+        open("begun", "w").close()
         while os.path.exists("hold"):
             time.sleep(0.02)
         return {"w": weights["w"] + int(client)}, 1, {}, None
@@ -80,13 +80,21 @@ def test_a_worker_of_the_other_release_costs_no_turn(
     same, other = (start, earlier) if centre == "ours" else (earlier, start)
     place = ("--broker", rabbitmq.url, "--federation", federation)
     lead = same("aggregator", "rounds.toml", "--out", "run", *place)
-    # When one comes before version 0, and one while the turns of a round wait
-    first = other("worker", "--name", "first", "--slots", 2, *place)
-    wait_until(lambda: mismatches(lead) == 1, lead)
+
+    def turned_away(name, number):
+        worker = other("worker", "--name", name, "--slots", 2, *place)
+        wait_until(lambda: mismatches(lead) >= number, lead)
+        if centre == "ours":
+            assert "Install the aggregator's release" in ends(worker, code=2)
+        return worker
+
+    # When one comes before version 0, and one while the turns of a round wait. The first leaves its
+    # dismissals in the queue, where they would end the second before it has sent anything. They are
+    # gone when a worker has reached a turn behind them.
+    first = turned_away("first", 1)
     same("worker", "--slots", 1, *place)
-    wait_until(lambda: version(Path("run")) == 0, lead)
-    second = other("worker", "--name", "second", "--slots", 2, *place)
-    wait_until(lambda: mismatches(lead) == 2, lead)
+    wait_until(Path("begun").exists, lead)
+    second = turned_away("second", 2)
     Path("hold").unlink()
     ends(lead)
     # Then each round has all clients, and each end has its line
@@ -95,7 +103,6 @@ def test_a_worker_of_the_other_release_costs_no_turn(
     assert (len(run.updates), run.summary["failures"], run.summary["dropouts"]) == (15, 0, 0)
     assert len(BOTH.findall(lead.output.partition("finished at")[0])) == 2
     if centre == "ours":
-        assert "Install the aggregator's release" in ends(first, code=2)
         assert not run.machines.failures.any()
     else:
         assert (mismatches(first), mismatches(second)) == (1, 1)
@@ -113,8 +120,7 @@ def test_a_site_of_the_other_release_spends_nothing_and_is_not_awaited(centre, w
     told = ends(same("study", "propose", "new.toml", *wards.place, "--purpose=To learn.", *both))
     study = told.split()[-1]
     wait_until((folder / "studies" / study / "study.json").exists, site)
-    wait_until(lambda: "waiting" in says("study", "status", *wards.place))
-    assert BOTH.search(ends(same("study", "status", *wards.place)))
+    wait_until(lambda: BOTH.search(ends(same("study", "status", *wards.place))), site)
     ends(other("site", "approve", folder, study, "--data", folder / "data"))
     before = used(folder)
     # When it asks for statistics and leads a run, then the site does no work
