@@ -47,7 +47,7 @@ from fluffle.aggregator.coordinator.rejection_groups import OF_THEIR_TIME
 from fluffle.aggregator.disk_space import space_for_updates
 from fluffle.aggregator.ledger.facts.totals import Traffic
 from fluffle.aggregator.ledger.writer import Ledger
-from fluffle.aggregator.message_intake import Intake, UnusableMessage
+from fluffle.aggregator.message_intake import Intake, UnusableMessage, with_own_id
 from fluffle.aggregator.observers.base import Observer
 from fluffle.aggregator.observers.live_status import StatusObserver
 from fluffle.aggregator.observers.progress_log import ProgressLog
@@ -55,6 +55,7 @@ from fluffle.aggregator.observers.run_notes import RunNotes
 from fluffle.aggregator.observers.traces import TurnTraces
 from fluffle.aggregator.other_releases import OtherReleases
 from fluffle.aggregator.participants import LOGGED_EVERY_S, Participants
+from fluffle.aggregator.rejection_replies import RejectionReplies
 from fluffle.aggregator.run_context import RunContext
 from fluffle.aggregator.strategies.registry import find_user_strategy
 from fluffle.base.checkpoint_fields import saved_fields
@@ -133,6 +134,7 @@ class Leader:
             *observers,
         )
         self._releases = OtherReleases(port, coordinator.run)
+        self._replies = RejectionReplies(port, coordinator.run)
         self._intake = Intake(port, participants.senders, resumes=ledger.durable)
         self._states = StateService(coordinator, ledger, port, run.shared_state)
         #: How many updates may wait for the ledger.
@@ -274,6 +276,8 @@ class Leader:
                 return
             self._reject(delivery, error.reason, error.detail)
             return
+        delivery = with_own_id(delivery, message)
+        envelope = delivery.envelope
         self._participants.on_answer(message, envelope)
         if isinstance(message, ClientFailed) and PASSED in envelope.headers:
             if was_lost := RETURNED in envelope.headers:
@@ -312,7 +316,8 @@ class Leader:
     def _on_event(self, envelope: Envelope) -> None:
         try:
             event = envelope.message()
-        except DecodeError:
+        except DecodeError as error:
+            self._replies.send(envelope, "undecodable", str(error))
             return
         senders = self._participants.senders
         if isinstance(event, StateRequest) and senders.may_speak_for(None, envelope.user_id):
@@ -396,6 +401,7 @@ class Leader:
                 self._intake.ack()
             case RejectBuffer(client, reason):
                 ledger.reject_buffer(reason, client if is_site(client) else "")
+                self._replies.take_back(client, reason)
                 _log.warning(f"rejected the first update of {client} ({reason}: {REASONS[reason]})")
             case RecordDeparture(site):
                 ledger.record_departure(site)
@@ -451,8 +457,9 @@ class Leader:
     def _hold(self, update_id: str, delivery: Delivery) -> None:
         if update_id not in self._intake.unacked:
             if self._ledger.keeps_updates:
-                self._ledger.keep_update(update_id, delivery.envelope.body)
+                self._ledger.keep_update(update_id, delivery.envelope.body_with_client())
             self._states.keep()
+            self._replies.note_accepted(delivery.envelope)
         self._intake.hold(update_id, delivery)
 
     def _reject(self, delivery: Delivery, reason: str, detail: str = "") -> None:
@@ -463,6 +470,7 @@ class Leader:
         self._ledger.record_rejection(
             sha256, envelope.message_id, reason, again, sender, self._traffic(delivery)
         )
+        self._replies.send(envelope, reason, detail)
         if reason in OF_THEIR_TIME:
             # The message is valid but late, so nobody needs a copy.
             self._port.ack([delivery])

@@ -10,6 +10,7 @@ models, too.
 from __future__ import annotations
 
 import logging
+from dataclasses import replace
 from typing import NamedTuple
 
 from fluffle.aggregator.sender_permissions import SenderPermissions
@@ -107,7 +108,7 @@ class Intake:
             message = envelope.message()
         except DecodeError as error:
             raise UnusableMessage("undecodable", str(error)) from error
-        if not isinstance(message, FromWorker) or message.type != envelope.type:
+        if not isinstance(message, FromWorker) or envelope.type not in ("", message.type):
             raise UnusableMessage("wrong_type")
         if reason := self._senders.reason_against(message, envelope.user_id):
             raise UnusableMessage(reason)
@@ -164,6 +165,13 @@ class Intake:
     def _consume(self, limits: _Limits) -> None:
         self._asked = limits
         self._port.consume(limits.unacked, self._largest, limits.in_memory)
+
+
+def with_own_id(delivery: Delivery, message: FromWorker) -> Delivery:
+    """Returns the delivery under its message's id. Other programs may set none, or any."""
+    if delivery.envelope.message_id == message.message_id:
+        return delivery
+    return replace(delivery, envelope=replace(delivery.envelope, message_id=message.message_id))
 
 
 def _state_bytes(envelope: Envelope) -> int:

@@ -280,6 +280,9 @@ class EmbeddedAggregatorPort:
                 self._broker.bury(delivery.envelope, reason)
                 self._broker.changed.notify_all()
 
+    def reply(self, key: str, envelope: Envelope) -> None:
+        """Does nothing, because no sender of this process asks for replies."""
+
     def show(self, snapshot: bytes) -> None:
         """Does nothing, because other processes cannot read this broker."""
 

@@ -296,6 +296,15 @@ class Topology:
         }
         return self._quorum(name, self.helper, arguments)
 
+    @property
+    def replies(self) -> str:
+        """The direct exchange through which the leader tells a site of a rejection.
+
+        RabbitMQ gives rights by name. With the name of the letters' stream, the exchange is open to
+        all sites, also if an earlier release has made their users.
+        """
+        return self.to_sites.name
+
     def site_mark(self, user: str) -> str:
         """The exchange whose existence says that this user is a site. It carries no messages.
 

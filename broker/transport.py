@@ -34,7 +34,7 @@ from fluffle.schemas import (
     encode,
     encoded_size,
 )
-from fluffle.schemas.codec import MAX_BODY_BYTES, Buffer, iter_encode
+from fluffle.schemas.codec import MAX_BODY_BYTES, Buffer, iter_encode, unpack
 from fluffle.schemas.messages import ModelNotice, model_order
 from fluffle.schemas.study.letters import Letter
 from fluffle.schemas.wire.protocol import REFUSES_PROTOCOL, Mismatch
@@ -73,6 +73,8 @@ class Envelope:
     weights_sha256: str = ""
     #: Set on arrival, if the sender has another protocol.
     mismatch: Mismatch | None = None
+    #: Set on arrival: the key with which the sender wants to hear of a rejection.
+    reply_to: str = ""
 
     @cached_property
     def size(self) -> int:
@@ -113,6 +115,11 @@ class Envelope:
         """The encoded message. A ``Message`` is encoded again at each access."""
         return encode(self.content) if isinstance(self.content, Message) else self.content
 
+    def body_with_client(self) -> Buffer:
+        """Returns the body of an update, so that it can be decoded without ``user_id``."""
+        is_complete = self.user_id is None or unpack(self.body)[0].get("client") is not None
+        return self.body if is_complete else encode(self.message())
+
     def pieces(self) -> Iterator[Buffer]:
         """Yields the encoded message in pieces, so that a long message is not in memory twice."""
         return (
@@ -134,7 +141,7 @@ class Envelope:
 
     @cached_property
     def _decoded(self) -> Message:
-        return decode(self.body).with_headers(self.headers)
+        return decode(self.body, self.user_id).with_headers(self.headers)
 
     def model(self) -> GlobalModel | None:
         """Returns the global model or its notice; None if the body does not match the headers."""
@@ -266,6 +273,9 @@ class AggregatorPort(Protocol):
         If the message was too large to be kept, the broker itself moves it to ``updates.rejected``,
         without the header.
         """
+
+    def reply(self, key: str, envelope: Envelope) -> None:
+        """Answer a message whose ``reply_to`` is this key. The answer may be lost."""
 
     def show(self, snapshot: bytes) -> None:
         """Publish the run's state for programs that show it. Returns at once; the message may be

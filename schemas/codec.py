@@ -6,10 +6,12 @@ A message is one msgpack map that any msgpack reader can read::
     {schema: 1, type: "client-update", …fields…,
      tensors: [[name, dtype, [shape]], …], pad: bin, data: bin32}
 
-``data`` contains the little-endian bytes of all tensors, one after the other. ``data`` is always
-the last value, so the decoder need not unpack it: arrays are views of the received bytes, not
-copies. ``data`` starts on a 16-byte boundary because of ``pad``, and each tensor starts on a
-multiple of 8. NumPy is fast with such aligned views.
+``data`` contains the little-endian bytes of all tensors, one after the other. The decoder does not
+unpack it: arrays are views of the received bytes, not copies. ``data`` starts on a 16-byte boundary
+because of ``pad``, and each tensor starts on a multiple of 8. NumPy is fast with such aligned
+views.
+
+Other programs may write the keys in any order, each value in any width, and no padding.
 
 Whatever the bytes are, decoding returns a message or raises ``DecodeError``. Decoding needs little
 memory besides the received bytes.
@@ -19,7 +21,6 @@ The decoder limits sizes, counts and nesting, and pydantic validates the fields.
 
 from __future__ import annotations
 
-import io
 import math
 import threading
 from collections.abc import Iterator, Mapping
@@ -32,6 +33,7 @@ from pydantic import ValidationError
 
 from fluffle.base.sizes import MIB
 from fluffle.schemas import format_versions
+from fluffle.schemas.derived_fields import completed, whole
 from fluffle.schemas.errors import DecodeError
 from fluffle.schemas.messages import TYPES, GlobalModel, Message
 from fluffle.schemas.plan import Plan
@@ -61,6 +63,9 @@ MAX_RANK = 8
 #: The largest length of ``data`` that fits into msgpack's bin32.
 MAX_DATA_BYTES = 2**32 - 1
 _ALIGN = 16
+#: The first byte of a bin or str -> how many bytes its length has. Old encoders have no bin.
+_LENGTH_BYTES = {0xC4: 1, 0xC5: 2, 0xC6: 4, 0xD9: 1, 0xDA: 2, 0xDB: 4}
+_FIXSTR = range(0xA0, 0xC0)
 #: How the key for a model's ``release`` begins. Up to 0.9.0, a receiver reads no protocol's number.
 #: But it refuses an unknown key, and shows the key's first 40 characters to its user.
 _RELEASE_KEY = "Fluffle "
@@ -119,13 +124,17 @@ def plan_fields(plan: Plan) -> dict[str, Any]:
     return fields
 
 
-def decode(body: Buffer) -> Message:
-    """Returns the message. Its tensors are read-only views of ``body``. Raises: DecodeError."""
+def decode(body: Buffer, sender: str | None = None) -> Message:
+    """Returns the message. Its tensors are read-only views of ``body``. Raises: DecodeError.
+
+    sender: the client of an answer that names none.
+    """
     if len(body) > MAX_BODY_BYTES:
         raise DecodeError(
             f"the message has {len(body)} bytes, but at most {MAX_BODY_BYTES} are allowed"
         )
     head, tensors = unpack(body, MAX_TENSORS)
+    head = completed(head, sender)
     try:
         schema = head.pop("schema", None)
         if type(schema) is not int or schema < SCHEMA_VERSION:
@@ -150,7 +159,9 @@ def decode(body: Buffer) -> Message:
             head["tensors"] = tensors
         return cls.model_validate(head)
     except ValidationError as error:
-        first = error.errors(include_url=False, include_input=False)[0]
+        errors = error.errors(include_url=False, include_input=False)
+        # An id that was derived is wrong only because another field is.
+        first = min(errors, key=lambda one: one["loc"] == ("update_id",))
         where = ".".join(str(part)[:40] for part in first["loc"][:4])
         raise DecodeError(one_line(f"{where}: {first['msg']}")) from None
 
@@ -240,9 +251,42 @@ def unpack(body: Buffer, most: int = MAX_STORED_TENSORS) -> tuple[dict[str, Any]
 
 
 def _read(body: Buffer, most: int) -> tuple[dict[str, Any], Tensors | None]:
-    unpacker = msgpack.Unpacker(
-        io.BytesIO(body) if isinstance(body, bytes) else _Reader(body),
-        read_size=min(len(body), 4096) or 1,
+    unpacker = _unpacker(body, 0)
+    head: dict[str, Any] = {}
+    # Where the unpacker has begun, and how many bytes belong to the tensors and their table.
+    begin = not_head = 0
+    entries = unpacker.read_map_header()
+    if entries > MAX_ENTRIES:
+        raise DecodeError(f"there are {entries} keys, but at most {MAX_ENTRIES} are allowed")
+    for _ in range(entries):
+        key = unpacker.unpack()
+        if not isinstance(key, str) or key in head:
+            raise DecodeError("a key is not text, or occurs twice")
+        start = begin + unpacker.tell()
+        if key == "data":
+            head[key] = _place_of_data(body, start)
+            begin = head[key].stop
+            unpacker = _unpacker(body, begin)
+        else:
+            head[key] = _table(unpacker, most) if key == "tensors" else unpacker.unpack()
+        if key in ("data", "tensors"):
+            not_head += begin + unpacker.tell() - start
+        if begin + unpacker.tell() - not_head > MAX_HEAD_BYTES:
+            raise DecodeError(f"the head has more than {MAX_HEAD_BYTES} bytes")
+    if begin + unpacker.tell() != len(body):
+        raise DecodeError("there are more bytes after the end of the message")
+    if ("tensors" in head) != ("data" in head):
+        raise DecodeError("the message has only one of the keys 'tensors' and 'data'")
+    if "data" not in head:
+        return head, None
+    head.pop("pad", None)
+    return head, _views(body, head.pop("data"), head.pop("tensors"))
+
+
+def _unpacker(body: Buffer, start: int) -> Any:
+    return msgpack.Unpacker(
+        _Reader(memoryview(body)[start:]),
+        read_size=min(len(body) - start, 4096) or 1,
         max_buffer_size=MAX_HEAD_BYTES,
         max_str_len=MAX_HEAD_BYTES,
         max_bin_len=_ALIGN,
@@ -251,34 +295,18 @@ def _read(body: Buffer, most: int) -> tuple[dict[str, Any], Tensors | None]:
         max_ext_len=0,
         object_pairs_hook=_map,
     )
-    head: dict[str, Any] = {}
-    table: list[_Entry] | None = None
-    table_bytes = 0
-    entries = unpacker.read_map_header()
-    if entries > MAX_ENTRIES:
-        raise DecodeError(f"there are {entries} keys, but at most {MAX_ENTRIES} are allowed")
-    for i in range(entries):
-        key = unpacker.unpack()
-        if not isinstance(key, str) or key in head or (key == "tensors" and table is not None):
-            raise DecodeError("a key is not text, or occurs twice")
-        start = unpacker.tell()
-        if key == "data":
-            if i != entries - 1 or table is None:
-                raise DecodeError("the key 'data' must be the last one, after the key 'tensors'")
-            head.pop("pad", None)
-            return head, _views(body, start, table)
-        if key == "tensors":
-            table = _table(unpacker, most)
-            table_bytes = unpacker.tell() - start
-        else:
-            head[key] = unpacker.unpack()
-        if unpacker.tell() - table_bytes > MAX_HEAD_BYTES:
-            raise DecodeError(f"the head has more than {MAX_HEAD_BYTES} bytes")
-    if unpacker.tell() != len(body):
-        raise DecodeError("there are more bytes after the end of the message")
-    if table is not None:
-        raise DecodeError("the message has the key 'tensors', but not the key 'data'")
-    return head, None
+
+
+def _place_of_data(body: Buffer, at: int) -> range:
+    """Returns where the bytes of the value at this place lie. msgpack itself would copy them."""
+    kind = body[at]
+    if kind not in _LENGTH_BYTES and kind not in _FIXSTR:
+        raise DecodeError("data must be bytes (a bin of msgpack)")
+    start = at + 1 + _LENGTH_BYTES.get(kind, 0)
+    size = kind - _FIXSTR.start if kind in _FIXSTR else int.from_bytes(body[at + 1 : start], "big")
+    if start + size > len(body):
+        raise DecodeError("the length of the tensors' data does not fit the message")
+    return range(start, start + size)
 
 
 class _Reader:
@@ -320,7 +348,7 @@ def _table(unpacker: Any, most: int) -> list[_Entry]:
         rank = unpacker.read_array_header()
         if rank > MAX_RANK:
             raise DecodeError(f"a tensor has {rank} dimensions, but at most {MAX_RANK} are allowed")
-        table.append(_entry(name, dtype, [unpacker.unpack() for _ in range(rank)]))
+        table.append(_entry(name, dtype, [whole(unpacker.unpack()) for _ in range(rank)]))
     return table
 
 
@@ -334,17 +362,15 @@ def _entry(name: object, dtype: object, shape: list[Any]) -> _Entry:
     return name, DTYPES[dtype], shape
 
 
-def _views(body: Buffer, start: int, table: list[_Entry]) -> Tensors:
-    size = int.from_bytes(body[start + 1 : start + 5], "big")
-    start += 5
-    if body[start - 5 : start - 4] != b"\xc6" or start + size != len(body):
-        raise DecodeError("the length of the tensors' data does not fit the message")
+def _views(body: Buffer, data: range, table: list[_Entry]) -> Tensors:
+    start, size = data.start, len(data)
+    has_gaps = size != sum(math.prod(shape) * dtype.itemsize for _, dtype, shape in table)
     tensors: Tensors = {}
     offset = 0
     for name, dtype, shape in table:
         if name in tensors:
             raise DecodeError("a tensor occurs twice")
-        offset += -offset % 8
+        offset += -offset % 8 if has_gaps else 0
         count = math.prod(shape)
         nbytes = count * dtype.itemsize
         if offset + nbytes > size:

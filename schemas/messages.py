@@ -374,6 +374,20 @@ class Event(Message):
     data_edition: Count | None = None
 
 
+class Rejection(Message):
+    """Tells a sender why the aggregator has rejected its message. It may be lost."""
+
+    type: ClassVar[str] = "rejection"
+
+    #: The id of the rejected message, if it has one.
+    update_id: Text | None = None
+    #: A key of ``REASONS``, and a sentence for people.
+    reason: Name
+    detail: Text
+    #: Whether the message has only come at the wrong time, so that its sender can go on as before.
+    harmless: bool
+
+
 class StateRequest(Message):
     """Asks the leader for a pooled client's state (``schemas.weights.client_states``)."""
 
@@ -533,6 +547,7 @@ TYPES: Mapping[str, type[Message]] = {
         ClientFailed,
         Evaluation,
         Event,
+        Rejection,
         StateRequest,
         ClientState,
         UnmaskRequest,

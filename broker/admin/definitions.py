@@ -162,7 +162,7 @@ def declared_topology(names: Topology, vhost: str, helper: bool = False) -> dict
     # These queues are useful, but not necessary for runs with small models.
     optional = [names.status, names.ledger, names.parts, names.model_parts, names.turn_parts]
     optional.append(names.request_parts)
-    exchanges = {**names.exchanges, names.states: "direct"}
+    exchanges = {**names.exchanges, names.states: "direct", names.replies: "direct"}
     if helper:
         optional += [names.unmask, names.masks]
         exchanges[names.helper] = "direct"

@@ -85,6 +85,7 @@ def passive_aggregator_rights(names: Topology, helper: bool = False) -> Rights:
     helper: as for ``aggregator_rights``.
     """
     writes = ["global-model", "assign", "dead-letter", "updates.rejected", "aggregator", "states"]
+    writes.append("to-sites")
     reads = [
         "global-model",
         "latest-model",

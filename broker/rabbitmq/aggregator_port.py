@@ -19,6 +19,7 @@ from fluffle.broker.rabbitmq.leader.election import LeaderLock
 from fluffle.broker.rabbitmq.leader.replication_log import RabbitMQLog
 from fluffle.broker.rabbitmq.leader.status_stream import StatusStream
 from fluffle.broker.rabbitmq.leader.topology_repair import Declarations, TopologyRepair
+from fluffle.broker.rabbitmq.replies import ReplySender
 from fluffle.broker.rabbitmq.transfers.client_states import StateSender
 from fluffle.broker.rabbitmq.transfers.model_sender import ModelSender
 from fluffle.broker.rabbitmq.transfers.parts_stream import PartsStream
@@ -68,6 +69,7 @@ class RabbitMQAggregatorPort(Port):
         self._turn_parts = PartsStream(self._lead, self._topology.turn_parts)
         self._board = StatusStream(self._publishing, self._topology)
         self._states = StateSender(self._lead)
+        self._replies = ReplySender(self._publishing, self._topology, self.user)
         helper = HelperQueues(self._lead)
         # The following methods of ``AggregatorPort`` are implemented by other objects of this port.
         self.latest_model = self._models.latest
@@ -78,6 +80,7 @@ class RabbitMQAggregatorPort(Port):
         self.can_send_states = self._states.can_send
         self.send_state = self._states.send
         self.show = self._board.show
+        self.reply = self._replies.send
         self._led = False
         self._updates: Consumer | None = None
         self._events: Consumer | None = None
@@ -97,6 +100,7 @@ class RabbitMQAggregatorPort(Port):
             begins = not self._led
             self._led = True
             if begins:
+                self._publishing.attach(self._replies.link_up)
                 self._publishing.attach(self._publisher.link_up)
                 topology_repair = TopologyRepair(self._publishing, self._declarations)
                 self._publishing.attach(topology_repair.link_up)

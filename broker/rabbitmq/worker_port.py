@@ -26,6 +26,7 @@ from fluffle.broker.rabbitmq.amqp.base_port import ConnectionSettings, Port
 from fluffle.broker.rabbitmq.amqp.consumer import Consumer
 from fluffle.broker.rabbitmq.amqp.pika_internals import socket_of
 from fluffle.broker.rabbitmq.amqp.publisher import Publisher
+from fluffle.broker.rabbitmq.replies import ReplyReceiver
 from fluffle.broker.rabbitmq.site_letters import RabbitMQLetterbox
 from fluffle.broker.rabbitmq.transfers.client_states import StateReceiver
 from fluffle.broker.rabbitmq.transfers.model_receiver import ModelReceiver
@@ -35,7 +36,7 @@ from fluffle.broker.rabbitmq.turn_consumer import TurnConsumer
 from fluffle.broker.topology import Queue
 from fluffle.broker.transport import DISMISSAL, Delivery, Envelope, refusal_of
 from fluffle.schemas import Assignment, DecodeError
-from fluffle.schemas.messages import ClientUpdate, model_order
+from fluffle.schemas.messages import ClientUpdate, Rejection, model_order
 from fluffle.schemas.wire.headers import PASSED
 from fluffle.schemas.wire.protocol import REFUSES_PROTOCOL, Mismatch
 from fluffle.schemas.wire.transfer_progress import TransferProgress
@@ -83,6 +84,7 @@ class RabbitMQWorkerPort(Port):
         self._patience_s = _DEAF_S
         self._logged_mismatch: tuple[Mismatch, int] | None = None
         self._refusal: Envelope | None = None
+        self._replies: ReplyReceiver | None = None
         find = partial(Channel.exchange_declare, exchange=self._topology.submit, passive=True)
         self._publisher = Publisher(self._publishing, find, self.user, self._check)
         self._models = ModelReceiver(self._consuming, self._topology.model_parts.name, self.emit)
@@ -130,6 +132,15 @@ class RabbitMQWorkerPort(Port):
         """Begin to receive the organiser's letters. Only a site may do this, and only once."""
         links = self._consuming, self._publishing
         return RabbitMQLetterbox(*links, self._topology, self.user, self._check)
+
+    def hear_rejections(self, hear: Callable[[Rejection], object]) -> None:
+        """Ask to be told if a later message is rejected. Only a site may do this, and only once.
+
+        hear: is called in the I/O thread.
+        """
+        self._replies = ReplyReceiver(self._consuming, self._topology, self._worker_id, hear)
+        self._publisher.reply_to = self._replies.key
+        self._consuming.attach(self._replies.link_up)
 
     @property
     def bytes_down(self) -> int:
@@ -198,6 +209,9 @@ class RabbitMQWorkerPort(Port):
         self._assignments.ack(delivery)
 
     def submit(self, envelope: Envelope) -> None:
+        if replies := self._replies:  # a reply must not come before its queue
+            replies.try_again()
+            self._wait_for(lambda: replies.is_settled, _BIND_AGAIN_S)
         publisher = self._publisher
         route = self._topology.parts.route
         in_parts = is_large(envelope) and publisher.takes_parts(route)

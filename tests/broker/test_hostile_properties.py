@@ -145,18 +145,6 @@ def test_texts_that_are_no_text_are_left_out_and_control_characters_replaced(
     assert len(rabbit.rejected()) == 1
 
 
-def test_another_content_type_or_encoding_is_not_ours(rabbit: RabbitMQHarness, leader: Any) -> None:
-    for content_type, encoding in (("application/json", None), ("application/msgpack", "gzip")):
-        send(
-            rabbit,
-            BasicProperties(
-                content_type=content_type, content_encoding=encoding, type="client-update"
-            ),
-            b"other",
-        )
-        assert received(leader).envelope.type == ""
-
-
 def test_a_body_beyond_the_limit_is_not_kept_and_the_broker_sets_it_aside(
     rabbit: RabbitMQHarness, leader: Any, until: Callable[[Callable[[], bool]], None]
 ) -> None:

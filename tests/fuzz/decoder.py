@@ -48,8 +48,6 @@ def mutate(body: bytes, max_size: int, seed: int) -> bytes:
         changed = bytes(msgpack.packb(told))
     except Exception:  # an integer beyond 64 bits, say
         return bytes(atheris.Mutate(body, max_size))
-    if isinstance(told, dict) and isinstance(told.get("data"), bytes) and draw.random() < 0.9:
-        changed = _with_long_data(told)
     return changed[:max_size]
 
 
@@ -75,18 +73,6 @@ def _changed(told: Any, draw: random.Random) -> Any:
     if isinstance(told, bytes) and draw.random() < 0.5:
         return told + bytes(draw.randrange(32)) if draw.random() < 0.5 else told[:-1]
     return draw.choice(VALUES)
-
-
-def _with_long_data(told: dict[str, Any]) -> bytes:
-    """``data`` last, and its length in four bytes, as the codec writes it."""
-    data = told.pop("data")
-    packer = msgpack.Packer(autoreset=False)
-    packer.pack_map_header(len(told) + 1)
-    for key, value in told.items():
-        packer.pack(key)
-        packer.pack(value)
-    packer.pack("data")
-    return bytes(packer.bytes()) + b"\xc6" + len(data).to_bytes(4, "big") + data
 
 
 if __name__ == "__main__":

@@ -210,23 +210,24 @@ class Attacker:
             yield self._message(message, "wrong_type")
             yield said(encode(message), "wrong_type", kind="client-update")
         body = encode(self.good())
-        yield said(body, "wrong_type", kind=self._random.choice(("event", "", "global-model")))
+        yield said(body, "wrong_type", kind=self._random.choice(("event", "global-model")))
         other = "weights" if self.model.plan.sends == "delta" else "delta"
         yield self._message(self.good(sends=other), "wrong_kind")
         yield self._message(self.good(sends="initial"), "wrong_kind")
 
     def _properties(self) -> Iterator[Hostile]:
-        body, wrong = encode(self.good()), frozenset({"wrong_type"})
+        wrong = frozenset({"unknown_run"})
         kind = {"type": "client-update"}
-        yield Hostile(body, wrong, BasicProperties(content_type="application/json", **kind))
+        as_json = BasicProperties(content_type="application/json", **kind)
+        yield Hostile(encode(self._elsewhere()), wrong, as_json)
         packed = gzip.compress(encode(self.good()))
         encoded = BasicProperties(content_type=ANY, content_encoding="gzip", **kind)
         yield Hostile(packed, frozenset({"undecodable"}), encoded)
-        yield Hostile(encode(self.good()), wrong, encoded)
-        yield Hostile(encode(self.good()), wrong)  # no properties at all
-        yield Hostile(encode(self.good()), wrong, RawProperties(nested_lists(1200)))
+        yield Hostile(encode(self._elsewhere()), wrong, encoded)
+        yield Hostile(encode(self._elsewhere()), wrong)  # no properties at all
+        yield Hostile(encode(self._elsewhere()), wrong, RawProperties(nested_lists(1200)))
         date = b"\x01h" + b"T" + struct.pack(">Q", 2**63)
-        yield Hostile(encode(self.good()), wrong, RawProperties(date))
+        yield Hostile(encode(self._elsewhere()), wrong, RawProperties(date))
         strange: dict[str, Any] = self._random.choice(
             (
                 {"h": "x" * 100_000},

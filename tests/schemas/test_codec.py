@@ -32,7 +32,7 @@ from fluffle.schemas import (
     tensors_sha256,
 )
 from fluffle.schemas.codec import MAX_RANK, pack, unpack
-from fluffle.schemas.messages import TYPES, ClientState, StateRequest, model_order
+from fluffle.schemas.messages import TYPES, ClientState, Rejection, StateRequest, model_order
 from fluffle.schemas.tensors import DTYPES, Array
 
 names = st.from_regex(r"[A-Za-z0-9][A-Za-z0-9._:-]{0,30}", fullmatch=True)
@@ -156,6 +156,9 @@ messages: dict[str, st.SearchStrategy[Message]] = {
     ),
     "unmask-request": st.builds(
         UnmaskRequest, run=runs, version=counts, words=st.integers(0, 2**28), tensors=tensor_maps
+    ),
+    "rejection": st.builds(
+        Rejection, run=runs, update_id=st.none() | texts, reason=names, detail=texts
     ),
     "state-request": st.builds(
         StateRequest, run=runs, worker=names, client=names, name=st.none() | state_names

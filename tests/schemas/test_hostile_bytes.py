@@ -85,7 +85,6 @@ CORPUS: dict[str, Callable[[], bytes]] = {
     "the table twice": lambda: b"\x83" + 2 * (msgpack.packb("tensors") + b"\x90") + b"\xa4data\xc6",
     "other schema": lambda: msgpack.packb({**EVENT, "schema": 2}),
     "schema true": lambda: msgpack.packb({**EVENT, "schema": True}),
-    "no schema": lambda: msgpack.packb({k: v for k, v in EVENT.items() if k != "schema"}),
     "unknown type": lambda: msgpack.packb({**EVENT, "type": "exec"}),
     "type is a list": lambda: msgpack.packb({**EVENT, "type": ["event"]}),
     "unknown field": lambda: msgpack.packb({**EVENT, "code": "import os"}),
@@ -130,10 +129,10 @@ CORPUS: dict[str, Callable[[], bytes]] = {
     "a table without data": lambda: b"\x86" + msgpack.packb(EVENT)[1:] + b"\xa7tensors\x90",
     "data without a table": lambda: b"\x86" + msgpack.packb(EVENT)[1:] + b"\xa4data\xc6\0\0\0\0",
     "an update without tensors": lambda: msgpack.packb(UPDATE),
-    "data not last": lambda: (
+    "tensors first, on an event": lambda: (
         b"\x87" + b"\xa7tensors\x90\xa4data\xc4\x00" + msgpack.packb(EVENT)[1:]
     ),
-    "data of another kind": lambda: update([], b"")[:-5] + b"\xc4\x00",
+    "data of another kind": lambda: update([], b"")[:-5] + b"\x90",
     "NaN in metrics": lambda: update([], b"", metrics={"loss": float("nan")}),
     "metrics of 65 entries": lambda: update([], b"", metrics={str(i): 0.0 for i in range(65)}),
     "a metric's name of 65": lambda: update([], b"", metrics={"x" * 65: 0.0}),
@@ -143,7 +142,7 @@ CORPUS: dict[str, Callable[[], bytes]] = {
     "an empty giant": lambda: update([["trainable/0", "uint8", [0, *[2**31] * 7]]], b""),
     "a dimension below zero": lambda: update([["trainable/0", "uint8", [-1]]], b"a"),
     "a dimension that is true": lambda: update([["trainable/0", "uint8", [True]]], b"a"),
-    "a dimension with a fraction": lambda: update([["trainable/0", "uint8", [1.0]]], b"a"),
+    "a dimension with a fraction": lambda: update([["trainable/0", "uint8", [1.5]]], b"a"),
     "nine dimensions": lambda: update([["trainable/0", "uint8", [1] * 9]], b"a"),
     "object dtype": lambda: update([["trainable/0", "O", [1]]], b"x" * 8),
     "text dtype": lambda: update([["trainable/0", "<U4", [1]]], b"x" * 16),
@@ -157,6 +156,8 @@ CORPUS: dict[str, Callable[[], bytes]] = {
     "a shape that is text": lambda: update([["trainable/0", "uint8", "1"]], b"a"),
     "20,001 tensors": lambda: update([[f"a/{i}", "uint8", [0]] for i in range(20_001)], b""),
     "a bool of two": lambda: update([["trainable/0", "bool", [2]]], b"\x01\x02"),
+    "data twice": lambda: b"\x8d" + update([], b"")[1:] + b"\xa4data\xc4\x00",
+    "a count with a fraction": lambda: update([], b"", examples=1.5),
     "data too short": lambda: update([["trainable/0", "float32", [2]]], b"x" * 7),
     "data too long": lambda: update([["trainable/0", "float32", [2]]], b"x" * 9),
     "data says it is longer": lambda: update([["trainable/0", "uint8", [9]]], b"x" * 9)[:-1],

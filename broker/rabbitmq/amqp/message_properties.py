@@ -32,6 +32,7 @@ def properties(
     user: str | None,
     correlation_id: str | None = None,
     expires_s: float | None = None,
+    reply_to: str | None = None,
 ) -> BasicProperties:
     """Returns the AMQP properties of an envelope.
 
@@ -49,6 +50,7 @@ def properties(
         user_id=user,
         delivery_mode=PERSISTENT,
         correlation_id=correlation_id,
+        reply_to=reply_to,
         expiration=None if expires_s is None else str(_milliseconds(expires_s)),
     )
 
@@ -56,10 +58,8 @@ def properties(
 def envelope(properties: BasicProperties, body: bytes, too_large: str = "") -> Envelope:
     """Returns the received envelope, without the protocol's and the broker's headers (``x-…``).
 
-    If a message has another content type or encoding, it is not from Fluffle. So its envelope has
-    no type.
+    The content type is not read, because libraries have their own defaults for it.
     """
-    from_fluffle = properties.content_type == CONTENT_TYPE and not properties.content_encoding
     headers = {
         # pika reads large integers as a subclass of int.
         key: int(value) if isinstance(value, int) else value
@@ -71,12 +71,13 @@ def envelope(properties: BasicProperties, body: bytes, too_large: str = "") -> E
         headers.pop(key, None)
     return Envelope(
         body,
-        _text(properties.type) if from_fluffle else "",
+        _text(properties.type),
         _text(properties.message_id),
         dict(islice(headers.items(), MAX_HEADERS)),
         properties.user_id,
         too_large,
         mismatch=mismatch,
+        reply_to=_text(properties.reply_to),
     )
 
 

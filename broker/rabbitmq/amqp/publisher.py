@@ -113,6 +113,8 @@ class Publisher(RobustChannel):
         self.limit = MAX_MESSAGE_BYTES
         #: Asked in the I/O thread before waiting messages are sent. False recalls them.
         self.may_send: Callable[[], bool] = lambda: True
+        #: The property ``reply_to`` of the messages that must not be lost.
+        self.reply_to: str | None = None
         self._prepare = prepare
         self._user = user
         self._check = check
@@ -331,7 +333,13 @@ class Publisher(RobustChannel):
         if envelope.size > self.limit:
             raise _too_large(envelope.size, self.limit)
         number = str(next(self._numbers))
-        sent_as = properties(envelope, user=self._user, correlation_id=number, expires_s=expires_s)
+        sent_as = properties(
+            envelope,
+            user=self._user,
+            correlation_id=number,
+            expires_s=expires_s,
+            reply_to=self.reply_to,
+        )
         return _Outgoing(number, route, envelope.body, sent_as, instead, needs_queue=needs_queue)
 
     # The callers of the next three methods must hold the lock ``changed``.

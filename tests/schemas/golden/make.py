@@ -26,7 +26,7 @@ from fluffle.schemas import (
     UnmaskRequest,
     encode,
 )
-from fluffle.schemas.messages import ClientState, StateRequest
+from fluffle.schemas.messages import ClientState, Rejection, StateRequest
 from fluffle.schemas.secure_masks import Member
 from fluffle.schemas.weights.client_states import pack_state
 
@@ -115,6 +115,9 @@ MESSAGES: dict[str, Message] = {
     ),
     "masks-refused": Masks(
         run=RUN, version=6, request="0" * 64, refused="an update is named twice", tensors={}
+    ),
+    "rejection": Rejection(
+        run=RUN, update_id="run-1:site:v5.0", reason="late", detail="too late", harmless=True
     ),
     "state-request": StateRequest(run=RUN, worker="worker-1", client="7", name="0123456789abcdef"),
     "client-state": ClientState(

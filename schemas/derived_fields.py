@@ -1,0 +1,42 @@
+"""Completes the fields of a message from a client that is not Fluffle (docs/protocol.md)."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from fluffle.schemas import format_versions
+from fluffle.schemas.messages import ClientFailed, ClientUpdate, site_update_id
+
+
+def completed(head: Mapping[str, Any], sender: str | None) -> dict[str, Any]:
+    """Returns the fields with those that follow from the others. Nothing is validated here.
+
+    sender: the user that the broker has verified.
+    """
+    fields: dict[str, Any] = {"schema": format_versions.MESSAGES, "type": ClientUpdate.type}
+    # Many encoders write nil for a field that was not set.
+    fields |= {key: whole(value) for key, value in head.items() if value is not None}
+    if isinstance(run := fields.get("run"), dict):
+        fields["run"] = run = {key: whole(value) for key, value in run.items()}
+    if fields["type"] not in (ClientUpdate.type, ClientFailed.type):
+        return fields
+    if sender is not None:
+        fields.setdefault("client", sender)
+    client = str(fields.get("client"))
+    fields.setdefault("worker", client)
+    turn = fields.setdefault("turn", 1)
+    base = fields.get("base_version")
+    if isinstance(run, dict) and isinstance(turn, int) and isinstance(base, int):
+        fields.setdefault(
+            "update_id", site_update_id(str(run.get("run_id")), client, base, turn - 1)
+        )
+    return fields
+
+
+def whole(value: Any) -> Any:
+    """Returns a count as an integer. Some encoders write numbers beyond 32 bits, or all numbers, as
+    floats. Fields for floats accept integers, too.
+    """
+    is_count = type(value) is float and repr(value).removesuffix(".0").isdecimal()
+    return int(value) if is_count else value
