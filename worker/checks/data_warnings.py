@@ -12,8 +12,9 @@ from numpy.typing import NDArray
 from fluffle.worker.checks.labels import is_regression_loss, keras_function_name, last_layer
 from fluffle.worker.checks.logger import log
 from fluffle.worker.data.alignment import description_of
+from fluffle.worker.data.column_warnings import is_code_of, missing_value_codes, numbers_rows
 from fluffle.worker.data.nested_arrays import are_continuous, is_structured, labels_of
-from fluffle.worker.data.spellings import is_index_name
+from fluffle.worker.data.precision import EXACT_IN_FLOAT32
 from fluffle.worker.keras_internals import function_of
 from fluffle.worker.tasks.keras.clone import fixed_batch_size
 from fluffle.worker.tasks.keras.losses import loss_of
@@ -53,15 +54,17 @@ def warn_about_data(task: Task, model: keras.Model, has_test: bool = True) -> No
         log.debug("looking for doubts about the examples failed", exc_info=True)
 
 
-def warn_without_model(task: Task, has_test: bool, of_classes: bool) -> None:
+def warn_without_model(task: Task, has_test: bool, of_classes: bool, rounds: bool = False) -> None:
     """Like ``warn_about_data``, for a task without a Keras model.
 
-    of_classes: whether the targets are classes.
+    of_classes: whether the targets are classes. rounds: whether the model gets float32 for float64.
     """
     try:
         x, y = map(_numbers_of, examples_of(task, "dataset"))
         test_y = _numbers_of(examples_of(task, "test").y) if has_test else None
         _inspect_columns(task, x, y)
+        if rounds and x is not None and x.dtype.kind == "f":
+            _inspect_digits(task, x, "float32")
         if of_classes and y is not None and test_y is not None:
             _compare_classes(y, test_y)
     except Exception:  # as in ``warn_about_data``
@@ -84,6 +87,7 @@ def _inspect_examples(task: Task, model: keras.Model, has_test: bool) -> None:
         _compare_classes(y, test_y)
     if x is None:
         return
+    _inspect_digits(task, x, _dtype_in_model(task, model, x))
     count = fixed_batch_size(model) or _TRIED
     _inspect_layers(task, model, x[:: max(1, len(x) // count)][:count])
 
@@ -97,24 +101,55 @@ def _numbers_of(part: Nested) -> NDArray[Any] | None:
 
 
 def _inspect_columns(task: Task, x: NDArray[Any] | None, y: NDArray[Any] | None) -> None:
-    """Warn of the columns of a data frame that a reader would have left out."""
+    """Warn of the columns of a data frame of which a reader would have warned."""
     about = description_of(examples_of(task, "dataset"))
     is_of_reader = about.units is not None
     if is_of_reader or x is None or x.shape[1:] != (len(about.columns),):
         return
-    if names := [*filter(is_index_name, about.columns)]:
-        log.warning(
-            f"dataset(): the column {names[0]!r} of x seems to have row numbers, and is used as a "
-            "feature. Drop it, or give pandas' read_csv index_col=0"
-        )
-    if y is None or len(y) < _MIN_ROWS or y.size >= x.size:  # an autoencoder predicts all of x
-        return
-    targets = {one.astype(np.float32).tobytes() for one in y.reshape(len(y), -1).T if one.std()}
-    for name, column in zip(about.columns, x.T, strict=True):
-        if column.astype(np.float32).tobytes() in targets:
+    may_copy = y is not None and len(y) >= _MIN_ROWS and y.size < x.size  # unlike an autoencoder
+    targets = y.reshape(len(y), -1).T if y is not None and may_copy else ()
+    owners = task.owners()
+    for name, column in zip(about.columns, x.T.astype(np.float64), strict=True):
+        start = f"dataset(): the column {name!r} of x"
+        codes, rows = missing_value_codes(column)
+        if any(is_code_of(column, target) for target in targets):
+            log.warning(f"{start} has one value for each target. If it is a copy of y, drop it")
+        elif numbers_rows(name, column, owners):
+            log.warning(f"{start} seems to have row numbers. If it is no measurement, drop it")
+        elif codes:
             log.warning(
-                f"dataset(): the column {name!r} of x equals the target, so the model only has to "
-                "copy it. Drop it from x"
+                f"{start} has {' or '.join(codes)} in {rows:,} of its rows. If this means a "
+                "missing value, fill these cells or drop the rows"
+            )
+
+
+def _dtype_in_model(task: Task, model: keras.Model, x: NDArray[Any]) -> str:
+    import keras
+
+    given = keras.ops.convert_to_tensor(x[:1])  # JAX has only 32 bits
+    inputs = getattr(model, "inputs", None)
+    if inputs and inputs[0].dtype == "float32" and task.preprocess(given) is given:
+        return "float32"
+    return str(keras.backend.standardize_dtype(given.dtype))
+
+
+def _inspect_digits(task: Task, x: NDArray[Any], dtype: str) -> None:
+    """Warn if the model cannot tell codes or times apart, because it gets them in this dtype."""
+    if x.dtype == dtype or x.ndim > 2:
+        return
+    names = description_of(examples_of(task, "dataset")).columns
+    for place, column in enumerate(x.reshape(len(x), -1).T):
+        if np.abs(column).max() <= EXACT_IN_FLOAT32:
+            continue
+        values = np.unique(column)
+        taken = values.astype(dtype)
+        left = len(np.unique(taken) if "float" in dtype else values[taken == values])
+        # Among many measurements, a few are always close enough to become one.
+        if left < len(values) and (2 * len(values) <= len(x) or 2 * left <= len(values)):
+            log.warning(
+                f"dataset(): the model gets x as {dtype}, which keeps only {left:,} of the "
+                f"{len(values):,} values in column {names[place] if names else place!r}. Number "
+                "codes from 0, and subtract the first time from times"
             )
             return
 

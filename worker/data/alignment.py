@@ -12,7 +12,7 @@ from fluffle.base.logs import warn
 from fluffle.schemas import UserError
 from fluffle.worker.data import earlier
 from fluffle.worker.data.data_frames import (
-    as_float32,
+    as_numbers,
     coerce_numeric,
     column_names,
     columns_at,
@@ -91,7 +91,7 @@ def align_examples(
     else:
         x = select_columns(given.x, own.columns, columns, source)
         names = own.columns if x is given.x else columns
-        x = as_float32(x, f"{source}: x") if column_names(x) else x
+        x = as_numbers(x, f"{source}: x") if column_names(x) else x
         y = align_columns(
             with_description(None, given.y, replace(own, columns=())), training, source
         ).y

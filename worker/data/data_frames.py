@@ -15,6 +15,7 @@ from fluffle.base.errors import printable
 from fluffle.schemas import UserError
 from fluffle.worker.data.described_arrays import described
 from fluffle.worker.data.description import Description
+from fluffle.worker.data.precision import narrowed, to_float32
 from fluffle.worker.type_aliases import Leaf
 
 log = logging.getLogger(__name__)
@@ -99,7 +100,7 @@ def differences(names: Sequence[str], wanted: Sequence[str]) -> str:
 
 
 def coerce_numeric(frame: Leaf) -> Leaf:
-    """If NumPy has no common type for a data frame or a series of numbers, returns it with float32.
+    """If NumPy has no common type for a data frame or a series of numbers, returns it with floats.
     Missing values become NaN. Anything that is not such a frame stays unchanged.
     """
     if hasattr(frame, "iloc"):
@@ -125,7 +126,7 @@ def _numeric_pandas(frame: Any) -> Any:
 
 
 def _as_numbers(cells: NDArray[Any]) -> NDArray[Any] | None:
-    """Returns an array of numbers, or None if a cell is no number. Objects become float32."""
+    """Returns an array of numbers, or None if a cell is no number. Objects become floats."""
     if not cells.dtype.hasobject:
         return cells if cells.dtype.kind in "biuf" else None
     kinds = {*map(type, cells.flat)}
@@ -135,7 +136,7 @@ def _as_numbers(cells: NDArray[Any]) -> NDArray[Any] | None:
     if missing:
         are_missing = np.array([type(cell) in missing for cell in cells.flat])
         cells = np.where(are_missing.reshape(cells.shape), np.nan, cells)
-    return cells.astype(np.float32)
+    return narrowed(cells.astype(np.float64))
 
 
 def as_array(values: Any, source: str) -> NDArray[Any]:
@@ -154,10 +155,15 @@ def as_array(values: Any, source: str) -> NDArray[Any]:
     return array
 
 
-def as_float32(frame: Leaf, source: str) -> NDArray[np.float32]:
-    """Returns a data frame as an array. Raises: UserError if a column has no numbers."""
+def as_numbers(frame: Leaf, source: str) -> NDArray[Any]:
+    """Returns a data frame as an array, of float32 if its numbers fit. Raises: UserError if a
+    column has no numbers.
+    """
     try:
-        return np.asarray(coerce_numeric(frame)).astype(np.float32)
+        cells = np.asarray(coerce_numeric(frame))
+        if cells.dtype.kind in "iu" and not np.array_equal(cells, to_float32(cells)):
+            return cells
+        return narrowed(cells.astype(np.float64))
     except (TypeError, ValueError):
         raise _not_numbers(frame, source) from None
 

@@ -141,5 +141,5 @@ def with_description(x: Nested, y: Nested, description: Description) -> Examples
 def checksum_of(array: NDArray[Any]) -> int:
     """Returns a number that shows whether the user's code has changed an array."""
     array = np.ascontiguousarray(array)
-    # Readers return float32, and some other types have no buffer.
-    return zlib.crc32(array.data) if array.dtype == np.float32 else -1
+    # Readers return these types, and some others have no buffer.
+    return zlib.crc32(array.data) if array.dtype in (np.float32, np.float64) else -1

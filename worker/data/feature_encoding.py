@@ -13,6 +13,7 @@ from numpy.typing import NDArray
 from fluffle.base.errors import printable
 from fluffle.schemas import UserError
 from fluffle.schemas.metadata.table_encoding import Argument, ColumnEncoding, Encoding
+from fluffle.worker.data.precision import narrowed
 from fluffle.worker.data.spellings import categories_of, category_indices
 
 #: The largest number of values that the categories of a table may become: 2 GiB.
@@ -47,7 +48,7 @@ class RawTable:
     """The features of some rows, and the rule of each feature."""
 
     #: Shape (rows, features). An empty cell is NaN, and a word is its place in ``words``.
-    values: NDArray[np.float32]
+    values: NDArray[Any]
     #: For each feature, its words; () for numbers.
     words: tuple[tuple[str, ...], ...]
     rules: tuple[Rule, ...]
@@ -105,7 +106,7 @@ class RawTable:
             found["categories"] = categories_of(self.counts(feature) | filling)
         return column.model_copy(update={argument: found[argument] for argument in to_learn})
 
-    def inputs(self, encoding: Encoding) -> NDArray[np.float32]:
+    def inputs(self, encoding: Encoding) -> NDArray[Any]:
         """Returns the model's inputs, shape (rows, inputs). Raises: UserError if too many."""
         rows = len(self.values)
         widest = max(encoding.columns, key=lambda column: len(column.categories or ()))
@@ -122,7 +123,11 @@ class RawTable:
             cells = self.values[:, feature]
             end = start + len(column.inputs)
             if column.categories is None:
-                x[:, start] = _numbers(cells, column)
+                numbers = _numbers(cells, column)
+                if cells.dtype != np.float32:
+                    numbers = narrowed(numbers)
+                    x = x.astype(np.result_type(x, numbers), copy=False)
+                x[:, start] = numbers
             else:
                 places = _places(cells, self.words[feature], column)
                 known = np.flatnonzero(places >= 0)
@@ -216,7 +221,7 @@ class Encoded:
         return np.array_equal(x, self.table.inputs(self.encoding))
 
 
-def _numbers(cells: NDArray[np.float32], column: ColumnEncoding) -> NDArray[np.float64]:
+def _numbers(cells: NDArray[Any], column: ColumnEncoding) -> NDArray[np.float64]:
     numbers = cells.astype(np.float64)
     if column.fill is not None:
         numbers[np.isnan(numbers)] = column.fill
@@ -225,7 +230,7 @@ def _numbers(cells: NDArray[np.float32], column: ColumnEncoding) -> NDArray[np.f
 
 
 def _places(
-    cells: NDArray[np.float32], words: tuple[str, ...], column: ColumnEncoding
+    cells: NDArray[np.floating], words: tuple[str, ...], column: ColumnEncoding
 ) -> NDArray[np.intp]:
     """Returns the place of each cell's category, or -1."""
     categories = column.categories or ()

@@ -36,6 +36,8 @@ class ReadingContext(NamedTuple):
     by_patient: bool = False
     #: A site only tries its task, so a refusal shows nobody its data.
     sends_nothing: bool = False
+    #: A run up to 0.9.0 continues, whose readers rounded every number to float32.
+    rounds_all: bool = False
 
 
 _ALONE = ReadingContext()
@@ -60,6 +62,11 @@ def is_at_site() -> bool:
 def reads_by_patient() -> bool:
     """Returns whether no patient may change how another one is read."""
     return _CONTEXT.get().by_patient
+
+
+def reads_only_float32() -> bool:
+    """Returns whether no cell may widen a table's dtype. No patient may, because a task sees it."""
+    return _CONTEXT.get().by_patient or _CONTEXT.get().rounds_all
 
 
 def sends_nothing() -> bool:

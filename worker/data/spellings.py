@@ -70,8 +70,3 @@ def in_class_order(names: Iterable[str], order: ClassOrder = "value") -> tuple[s
 def are_numbers(names: Iterable[str]) -> bool:
     """Returns whether each name is a plain number."""
     return all(map(_NUMBER.fullmatch, names))
-
-
-def is_index_name(name: str) -> bool:
-    """Returns whether pandas gives this name to row numbers that were saved with a table."""
-    return bool(SAVED_INDEX.fullmatch(name) or UNNAMED.fullmatch(name))

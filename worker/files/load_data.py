@@ -13,6 +13,7 @@ from fluffle.schemas import UserError
 from fluffle.worker import datasets
 from fluffle.worker.data.client_data import ClientData
 from fluffle.worker.data.declared_classes import encode_classes
+from fluffle.worker.data.precision import narrowed
 from fluffle.worker.datasets.hub import COLOR_MODES, HubSplit
 from fluffle.worker.files.read_images import check_size
 from fluffle.worker.files.reading_summary import format_classes, format_count, format_names, line
@@ -97,7 +98,7 @@ def read_hub(
     elif size or color_mode:
         raise UserError(f"size and color_mode are only for pictures, but x={x!r} has none")
     else:
-        inputs = _to_float32(rows.values(x)) if isinstance(x, str) else _table(rows, columns)
+        inputs = _narrow_floats(rows.values(x)) if isinstance(x, str) else _table(rows, columns)
     data = ClientData.by_name(inputs, targets, whose, rows.source, known)
     facts = [f"{format_count(len(targets), 'example')} of {format_names(columns)}"]
     facts.append(format_classes(known) if known else f"{y} as numbers")
@@ -122,7 +123,7 @@ def _targets(
     if own and classes is None:
         return values.astype(np.int32), own
     if classes is None and values.dtype.kind != "O":
-        return _to_float32(values), ()
+        return _narrow_floats(values), ()
     return encode_classes(_words(rows, column), classes, rows.source, target=column)
 
 
@@ -135,7 +136,7 @@ def _words(rows: HubSplit, column: str) -> NDArray[np.str_]:
     return np.array(names)[values] if names else values.astype(str)
 
 
-def _table(rows: HubSplit, columns: Sequence[str]) -> NDArray[np.float32]:
+def _table(rows: HubSplit, columns: Sequence[str]) -> NDArray[Any]:
     """Returns several columns of numbers, shape (examples, columns)."""
     values = [rows.values(column) for column in columns]
     for column, cells in zip(columns, values, strict=True):
@@ -144,9 +145,9 @@ def _table(rows: HubSplit, columns: Sequence[str]) -> NDArray[np.float32]:
                 f"{rows.source}: the column {column!r} does not have one number per example. Pass "
                 f"it alone, as x={column!r}, or leave it out."
             )
-    return np.stack(values, axis=1, dtype=np.float32)
+    return np.stack([*map(narrowed, values)], axis=1)
 
 
-def _to_float32(values: NDArray[Any]) -> NDArray[Any]:
+def _narrow_floats(values: NDArray[Any]) -> NDArray[Any]:
     """Models compute with float32, but the hub stores most fractions as float64."""
-    return values.astype(np.float32) if values.dtype == np.float64 else values
+    return narrowed(values) if values.dtype == np.float64 else values

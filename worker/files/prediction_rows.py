@@ -35,7 +35,7 @@ from fluffle.worker.files.table_formats.sheet import ColumnRequest, only_feature
 from fluffle.worker.files.table_parsing.example_rows import rows_of_empty_cells
 from fluffle.worker.files.table_parsing.features import Features
 from fluffle.worker.files.table_parsing.file_table import FileTable
-from fluffle.worker.files.table_parsing.warnings import category_warnings
+from fluffle.worker.files.table_parsing.warnings import category_warnings, missing_code_warnings
 
 _PLAIN = FormatOptions(None, None, None, None)
 
@@ -52,7 +52,7 @@ def inputs_of(
     sheet: str | None = None,
     names: Sequence[str] | None = None,
     mapping: str | Path | Literal[False] | None = None,
-) -> NDArray[np.float32]:
+) -> NDArray[Any]:
     """As ``read_inputs``.
 
     summaries: those of the training table, to warn of other units.
@@ -87,6 +87,7 @@ def inputs_of(
         features = Features([*map(Rule, like.columns)])
         values, units = features.read(found)
         encoded = features.encoded(values, units, found.source)
+        found.doubts += missing_code_warnings(wanted, features.rules, values)
     own = Description(columns=like.inputs, table=encoded.table if encoded else None)
     far = compare(
         with_summaries(own, values), Description(summaries=summaries), "these rows", TRAINING
@@ -102,8 +103,9 @@ def inputs_of(
     if doubts or left_out:
         warnings.warn(line(found.source, condense_warnings(doubts), left_out), stacklevel=4)
     # The caller matches predictions to rows by position.
-    x = np.full((len(rows), len(like.inputs)), np.nan, np.float32)
-    x[np.isin(rows, found.rows)] = encoded.table.inputs(encoded.encoding) if encoded else values
+    inputs = encoded.table.inputs(encoded.encoding) if encoded else values
+    x = np.full((len(rows), len(like.inputs)), np.nan, inputs.dtype)
+    x[np.isin(rows, found.rows)] = inputs
     return x
 
 
@@ -134,7 +136,7 @@ def _possible_columns(like: Encoding, mapping: TableMapping) -> list[str]:
     return [*like.features, *others]
 
 
-def _excluded_row_warnings(like: Encoding, values: NDArray[np.float32]) -> Iterator[str]:
+def _excluded_row_warnings(like: Encoding, values: NDArray[Any]) -> Iterator[str]:
     """Yields a warning for each column with cells for which a study leaves out a row."""
     if not any(column.range for column in like.columns):
         return

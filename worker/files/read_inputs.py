@@ -6,7 +6,6 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Literal
 
-import numpy as np
 from numpy.typing import NDArray
 
 from fluffle.base.errors import requires_extra
@@ -27,7 +26,7 @@ def read_inputs(
     sheet: str | None = None,
     names: Sequence[str] | None = None,
     mapping: str | Path | Literal[False] | None = None,
-) -> NDArray[np.float32]:
+) -> NDArray[Any]:
     """Encode new rows in the same way as the training data, so that a model can predict them.
 
     A warning names unknown categories, and rows of a file that are left out, such as totals.
@@ -42,8 +41,8 @@ def read_inputs(
             Pass False if the table already has the columns that the study declares.
 
     Returns:
-        A float32 array of the shape (rows, inputs). An empty row has NaN in all inputs, but empty
-        rows at the end of a file are left out.
+        An array like the ``x`` of ``read_csv``. An empty row has NaN in all inputs, but empty rows
+        at the end of a file are left out.
 
     Raises:
         UserError: If the table cannot be read, or lacks a column that the model needs.

@@ -123,7 +123,8 @@ def read_csv(
             ``client``, or the files are pieces of one table, as Spark and Dask save them.
 
     Returns:
-        The examples as ``ClientData``. ``x`` is a float32 array of the shape (rows, inputs).
+        The examples as ``ClientData``. ``x`` has the shape (rows, inputs). It is float32, or
+        float64 if float32 would change the whole part of a number, such as a code of eight digits.
 
     Raises:
         UserError: If the table cannot be read, lacks a column, or has a cell that does not fit its
@@ -204,7 +205,7 @@ def read_parquet(
         files, by_file: Which files of a folder are read, and whether each is a client.
 
     Returns:
-        The examples as ``ClientData``. ``x`` is a float32 array of the shape (rows, inputs).
+        The examples as ``ClientData``. ``x`` is as for ``read_csv``.
 
     Raises:
         UserError: If the table cannot be read, lacks a column, or has a cell that does not fit its
@@ -263,7 +264,7 @@ def read_frame(
         keep_index, keep_totals: Whether to keep row numbers, and rows of totals.
 
     Returns:
-        The examples as ``ClientData``. ``x`` is a float32 array of the shape (rows, inputs).
+        The examples as ``ClientData``. ``x`` is as for ``read_csv``.
 
     Raises:
         UserError: If the table cannot be read, lacks a column, or has a cell that does not fit its

@@ -3,15 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from typing import Any
 
-import numpy as np
-from numpy.typing import NDArray
-
-#: With fewer rows, a column often happens to have one value for each value of the target.
-_FEW = 5
-#: The number of rows that ``is_code_of`` looks at first.
-_SAMPLE = 1000
 #: The number of warnings that a line shows if there are many.
 _DOUBTS = 6
 #: The count of unused files ends here, because a folder of tables may also hold a whole archive.
@@ -69,30 +61,3 @@ def format_skipped(names: Sequence[str]) -> list[str]:
         return [*names]
     bound = "at least " if len(names) >= MAX_UNUSED else ""
     return [f"{bound}{len(names):,} files ({format_names(names)})"]
-
-
-def is_row_counter(column: NDArray[np.float32]) -> bool:
-    """Returns whether the column counts 0, 1, 2, … or 1, 2, 3, …, as row numbers do."""
-    return len(column) >= _FEW and column[0] in (0, 1) and bool((np.diff(column) == 1).all())
-
-
-def is_code_of(column: NDArray[np.float32], target: NDArray[Any]) -> bool:
-    """Returns whether equal values always have the same target. Such a column is probably made from
-    the target.
-    """
-    every = max(1, len(column) // _SAMPLE)
-    return _is_code(column[::every], target[::every]) and _is_code(column, target)
-
-
-def _is_code(column: NDArray[np.float32], target: NDArray[Any]) -> bool:
-    values = len(np.unique(target))
-    if values < 2 or len(target) < _FEW:
-        return False
-    if np.array_equal(column, target.astype(np.float32)):
-        return True
-    # If almost all values differ, even unrelated columns have one target for each value.
-    return (
-        2 * values <= len(target)
-        and len(np.unique(column)) == values
-        and len(np.unique(column + 1j * target)) == values
-    )

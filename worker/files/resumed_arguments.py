@@ -24,7 +24,7 @@ from fluffle.worker.data.alignment import description_of
 from fluffle.worker.data.client_data import ClientData
 from fluffle.worker.data.description import Reading
 from fluffle.worker.data.fingerprints import facts_of
-from fluffle.worker.data.reading_context import needs_synthetic_rows
+from fluffle.worker.data.reading_context import needs_synthetic_rows, reading_context
 from fluffle.worker.data.readings import current_readings
 from fluffle.worker.files import earlier
 from fluffle.worker.files.table_formats.sheet import NoUtf8
@@ -59,6 +59,10 @@ def record_readings(read: Callable[P, ClientData]) -> Callable[P, ClientData]:
             read_with = partial(read_with, encoding=earlier.CODE_PAGE)
             data = read_with()
         if before is not None:
+            cells = data.encoded.table.values if data.encoded else data.x
+            if np.float64 in (cells.dtype, data.y.dtype) and not _is_same(data, before):
+                with reading_context(rounds_all=True):
+                    data = rounded if _is_same(rounded := read_with(), before) else data
             if given.get("features") is None and given.get("like") is None:
                 data = _with_columns(data, before.features, path, read_with)
             if given.get("classes") is None:
@@ -70,6 +74,10 @@ def record_readings(read: Callable[P, ClientData]) -> Callable[P, ClientData]:
         return data
 
     return read_as_before
+
+
+def _is_same(data: ClientData, before: ExampleFacts) -> bool:
+    return _facts_of(data).fingerprint == before.fingerprint
 
 
 def _facts_of(data: ClientData) -> ExampleFacts:

@@ -24,10 +24,10 @@ FRAMES = {
     "autoencoder": lambda x, y: (x, x),
     "forecast": lambda x, y: (x, x.a.shift(-1, fill_value=0)),
     "different orders": lambda x, y: (x[::-1], y),
-    "equals the target": lambda x, y: (x.assign(ill=y), y.to_numpy()),
+    "one value for each target": lambda x, y: (x.assign(ill=y), y.to_numpy()),
     "row numbers": lambda x, y: (x.reset_index(names="Unnamed: 0"), y),
 }
-WARNINGS = {"different orders", "equals the target", "row numbers"}
+WARNINGS = {"different orders", "one value for each target", "row numbers"}
 
 
 @pytest.fixture(autouse=True)

@@ -52,7 +52,7 @@ def test_the_targets_may_be_the_features(tmp_path: Path) -> None:
 def test_features_without_a_name_or_in_hexadecimal(tmp_path: Path) -> None:
     data = read(tmp_path, "a,,y\n0x1F,7,true\n0x20,4,0\n")
     assert (data.x.tolist(), data.y.tolist()) == ([[31, 7], [32, 4]], [1, 0])
-    assert "column 2 has no name" in data.doubts[0]
+    assert "features a, a column without a name" in data.understood
 
 
 def test_a_column_may_be_named_like_the_beginning_of_another_format(tmp_path: Path) -> None:

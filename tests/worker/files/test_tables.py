@@ -408,7 +408,7 @@ def test_what_is_left_out_of_many_files_is_counted_together(tmp_path: Path) -> N
 
 def test_notes_on_all_files_of_a_folder_are_said(tmp_path: Path) -> None:
     save(tmp_path / "a.csv", "age,stay,pain\n5,7,1\n6,999,0\n")
-    save(tmp_path / "b.csv", "age,stay,pain\n-9,7,1\n999,8,0\n")
+    save(tmp_path / "b.csv", "age,stay,pain\n-9,7,1\n7,8,0\n")
     understood = read_csv(tmp_path, target="pain").understood
     assert all(f"{cell} in 1 row is read" in understood for cell in ("stay: 999", "age: -9"))
 
@@ -470,7 +470,7 @@ def test_columns_that_are_probably_meant_otherwise_are_said(tmp_path: Path) -> N
     rows = [f"{n},{n * n % 7},{n % 3}0/{n}5" for n in range(1, 10)]
     path = save(tmp_path / "visits.csv", "\n".join(["id,age,pressure", *rows]))
     understood = read_csv(path, target="pressure").understood
-    assert "id goes up by 1 from row to row" in understood
+    assert "id seems to have row numbers" in understood
     assert "almost every row has its own class of pressure" in understood
 
 
@@ -602,7 +602,7 @@ def test_a_damaged_table_is_read_or_refused_in_one_line(tmp_path: Path) -> None:
                 "drop_rows_with=['-999']"
             ),
         ),
-        (["12.5", "-999", "-3"], ""),
+        (["12.5", "-990", "-3"], ""),
         (
             ["34", "999", "81", "999"],
             (

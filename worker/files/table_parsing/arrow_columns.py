@@ -11,6 +11,7 @@ import pyarrow as pa
 from numpy.typing import NDArray
 from pyarrow import compute
 
+from fluffle.worker.data.precision import narrowed
 from fluffle.worker.type_aliases import ArrowColumn
 
 #: Text such as 1.234 or 1,234: a number with three decimals, or a number above a thousand.
@@ -37,12 +38,6 @@ def has_codes(column: ArrowColumn) -> bool:
     """Returns whether any cell is a whole number that begins with a zero."""
     with_zero = column.filter(compute.match_substring(column, "0"))
     return bool(regex_mask(with_zero, r"^\s*0[0-9]+\s*$").any())
-
-
-def to_float32(array: NDArray[Any]) -> NDArray[np.float32]:
-    """Converts to float32. Numbers that are too large become infinite, and are refused later."""
-    with np.errstate(over="ignore"):
-        return array.astype(np.float32)
 
 
 def cells_of(column: ArrowColumn, rows: NDArray[np.int64]) -> ArrowColumn:
@@ -74,7 +69,9 @@ def equal_to(column: ArrowColumn, text: str) -> NDArray[np.bool_]:
     if text and is_numeric(column):
         with suppress(ValueError):
             numbers = column.cast(pa.float64(), safe=False).to_numpy()
-            return np.asarray(np.isclose(numbers, float(text), rtol=1e-7, atol=0, equal_nan=True))
+            # A tolerance would also match the neighbours of a long code.
+            values = [float(text), *narrowed(np.array([float(text)])).tolist()]
+            return np.isnan(numbers) if np.isnan(values[0]) else np.isin(numbers, values)
     return exact_text_mask(column, text)
 
 

@@ -15,8 +15,9 @@ from pyarrow import compute
 
 from fluffle.schemas import UserError
 from fluffle.worker.data.feature_encoding import Rule
+from fluffle.worker.data.precision import EXACT_IN_FLOAT32, narrowed, to_float32
+from fluffle.worker.data.reading_context import reads_only_float32
 from fluffle.worker.data.spellings import spelling_key
-from fluffle.worker.files.reading_summary import format_count
 from fluffle.worker.files.table_formats import cell_parsing
 from fluffle.worker.files.table_formats.sheet import UNDECODED
 from fluffle.worker.files.table_parsing import arrow_columns
@@ -28,10 +29,9 @@ from fluffle.worker.type_aliases import ArrowColumn
 SHORTENED = re.compile(r"\d(?:[.,]\d+)?E\+\d+|\d{16}\.0", re.IGNORECASE)
 WITH_COMMA = re.compile(r"-?[0-9]+,[0-9]+")
 _CODE = re.compile(r"0[0-9]+")
-#: This whole number and smaller numbers often stand for a missing value.
-_PLACEHOLDER = -9
-#: The numbers 99, 999, 9999 and so on often stand for a missing value.
-_NINES = 99
+_WHOLE = re.compile(r"-?[0-9]+(?=(\.0+)?$)")
+#: The number of long numbers in which a warning looks for lost digits.
+_LONG = 20
 
 
 class Values(NamedTuple):
@@ -39,6 +39,11 @@ class Values(NamedTuple):
 
     array: NDArray[Any]
     unit: str = ""
+
+
+def as_floats(array: NDArray[Any]) -> NDArray[Any]:
+    """Returns numbers in the dtype that a reader gives them."""
+    return to_float32(array) if reads_only_float32() else narrowed(array)
 
 
 class ColumnReader:
@@ -59,7 +64,7 @@ class ColumnReader:
         return cls(table, table.place_of(name))
 
     def numbers(self, dtype: type[np.generic] = np.float32) -> Values:
-        """Returns finite numbers."""
+        """Returns finite numbers. In place of float32, they have float64 if they need it."""
         if arrow_columns.is_numeric(self._cells):
             values = Values(np.asarray(self._cells.to_numpy()))
         elif not arrow_columns.is_text(self._cells):
@@ -71,11 +76,11 @@ class ColumnReader:
             values = Values(plain)
         else:
             values = self._required_numbers(whole=False)
-        array = values.array
-        if dtype is np.float32:
-            self._warn_of_lost_digits()
-            array = arrow_columns.to_float32(array)
-        return Values(self._finite(array.astype(dtype, copy=False)), values.unit)
+        if dtype is not np.float32:
+            return Values(self._finite(values.array.astype(dtype, copy=False)), values.unit)
+        array = self._finite(as_floats(values.array))
+        self._warn_of_lost_digits(array)
+        return Values(array, values.unit)
 
     def present(self, rule: Rule) -> tuple[NDArray[np.bool_], ColumnReader]:
         """Returns which examples have a value, and the column of these. Raises: UserError for a
@@ -217,7 +222,7 @@ class ColumnReader:
             with suppress(pa.ArrowInvalid):
                 array: NDArray[Any] = column.cast(kind).to_numpy()
                 is_rounded = whole and array.dtype.kind != "i"
-                return arrow_columns.to_float32(array) if is_rounded else array
+                return as_floats(array) if is_rounded else array
         return None
 
     def _parse_numbers(self, whole: bool) -> Values:
@@ -244,7 +249,7 @@ class ColumnReader:
             self._warn(numbers.doubt)
         values: NDArray[Any] = np.array(numbers.spelled, np.float64)
         if whole:
-            values = arrow_columns.to_float32(values)
+            values = as_floats(values)
             with suppress(pa.ArrowInvalid):
                 values = pa.array(numbers.spelled, pa.string()).cast(pa.int64()).to_numpy()
         return Values(values[rows], numbers.unit)
@@ -264,7 +269,6 @@ class ColumnReader:
             self._refuse(
                 row, f"{cell} is not a finite 32-bit number. {self._remedies.correct(cell)}"
             )
-        self._warn_of_placeholder(array)
         return array
 
     def _warn(self, said: str) -> None:
@@ -273,32 +277,18 @@ class ColumnReader:
             f"{self._name}: {said}".replace(ascii(cell_parsing.OWN)[1:-1], "")
         )
 
-    def _warn_of_lost_digits(self) -> None:
-        """Warn if 007 is read as a number."""
+    def _warn_of_lost_digits(self, array: NDArray[Any]) -> None:
+        """Warn if 007 is read as a number, or if a whole number is too long for the dtype."""
         first = self._cells[:SAMPLE_ROWS]
         if arrow_columns.is_text(first) and arrow_columns.has_codes(first):
             code = next(filter(_CODE.fullmatch, compute.utf8_trim_whitespace(first).to_pylist()))
             self._warn(f"{code} is read as {int(code)}")
-
-    def _warn_of_placeholder(self, array: NDArray[Any]) -> None:
-        """Warn if the column has a number that often stands for a missing value. For example,
-        -999 may be the only negative value, or 999 may be far above all other values.
-        """
-        if array.dtype.kind not in "iuf":
-            return
-        lowest = array.min(initial=0)
-        highest = array.max(initial=0)
-        is_nines = highest >= _NINES and not highest % 1 and not f"{highest:.0f}".strip("9")
-        if lowest <= _PLACEHOLDER and not lowest % 1 and array[array < 0].max() == lowest:
-            placeholder = int(lowest)
-        elif is_nines and array[array < highest].max(initial=0) < highest / 5:
-            placeholder = int(highest)
-        else:
-            return
-        rows = format_count(int((array == placeholder).sum()), "row")
-        said = f"{placeholder} in {rows} is read as a number"
-        remedy = self._remedies.placeholder(placeholder)
-        self._warn(f"{said}. If it means a missing value, {remedy}")
+        for row in np.flatnonzero(np.abs(array) >= EXACT_IN_FLOAT32)[:_LONG].tolist():
+            cell = _WHOLE.match(str(self._cells[row]).strip())
+            if cell and int(cell[0]) != int(array[row]):
+                remedy = "If it is a code, add the column to categories=[…]"
+                self._warn(f"{cell[0]} is read as {int(array[row])}. {remedy}")
+                return
 
     def _refuse_cell(self, cell: str, why: str) -> NoReturn:
         """Raises: UserError for the first row that has this cell."""

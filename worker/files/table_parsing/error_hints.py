@@ -77,15 +77,6 @@ class Remedies:
                 remedies.append(f"If it means a missing value, add missing={[error.cell]!r}{fill}.")
         return f"{error}. {' '.join(remedies)}"
 
-    def placeholder(self, number: int) -> str:
-        """Returns what to do if this number stands for a missing value."""
-        rule = self._table.rules.get(self._place)
-        if rule is not None and self._table.wanted.is_like:
-            return "empty these cells"
-        if rule is not None and rule.takes_gaps:
-            return f"add missing={{{self._name!r}: [{number}]}}"
-        return f"add {self._drop_rows_hint(str(number))}"
-
     def _drop_rows_hint(self, cell: str) -> str:
         return drop_rows_hint(self._table.wanted, self._table.rules.values(), self._name, cell)
 
@@ -96,16 +87,16 @@ class Remedies:
         return f"If the cells are categories, write categories={[*names]!r}."
 
 
-def drop_rows_hint(wanted: ColumnRequest, rules: Collection[Rule], column: str, cell: str) -> str:
-    """Returns the argument that also leaves out the rows with this cell in this column. If a
+def drop_rows_hint(wanted: ColumnRequest, rules: Collection[Rule], column: str, *cells: str) -> str:
+    """Returns the argument that also leaves out the rows with these cells in this column. If a
     feature may have empty cells, the argument names the column, so that the other rows stay.
     """
     given = wanted.drop_rows_with
     if not isinstance(given, Mapping):
         if not any(rule.takes_gaps for rule in rules):
-            return f"drop_rows_with={[*given, cell]!r}"
+            return f"drop_rows_with={[*given, *cells]!r}"
         read = [*wanted.named, *(rule.column.name for rule in rules)]
         given = dict.fromkeys(read, given) if given else {}
-    by_column = {name: [*cells] for name, cells in given.items()}
-    by_column.setdefault(column, []).append(cell)
+    by_column = {name: [*own] for name, own in given.items()}
+    by_column.setdefault(column, []).extend(cells)
     return f"drop_rows_with={by_column!r}"

@@ -33,7 +33,7 @@ from fluffle.worker.files.reading_summary import (
 )
 from fluffle.worker.files.table_formats.dispatch import read_or_refuse
 from fluffle.worker.files.table_formats.sheet import ColumnRequest, NoRows, Sheet, column_key
-from fluffle.worker.files.table_parsing.column_values import ColumnReader
+from fluffle.worker.files.table_parsing.column_values import ColumnReader, as_floats
 from fluffle.worker.files.table_parsing.encoding_arguments import EncodingRequest
 from fluffle.worker.files.table_parsing.error_hints import drop_rows_hint
 from fluffle.worker.files.table_parsing.feature_choice import choose_features
@@ -61,7 +61,7 @@ class _Part(NamedTuple):
 
     file: Path
     #: The features before they are encoded.
-    x: NDArray[np.float32]
+    x: NDArray[Any]
     y: NDArray[Any]
     clients: NDArray[np.str_]
     #: The unit of each column that has a number, or "".
@@ -193,7 +193,8 @@ def _finalise_examples(
     path = source.path
     features = reading.features.names
     units = reading.units()
-    about_columns = [*column_warnings(wanted, reading.features, data)]
+    files = np.repeat(range(len(reading.parts)), [len(part.y) for part in reading.parts])
+    about_columns = [*column_warnings(wanted, reading.features.rules, data, files)]
     encoded = reading.features.encoded(data.x, units, path)
     left_out = [*reading.left_out(), *format_skipped(source.choice.left_out)]
     if source.by_file:
@@ -247,7 +248,7 @@ def _join_files(source: TableSource, wanted: ColumnRequest, reading: _Reading) -
             present = [classes[number] for number in np.unique(y)]
             reading.doubts += numbering_warnings(present, classes, wanted.class_order, "like=train")
     elif y.dtype.kind == "f":  # some files have only whole numbers
-        y = y.astype(np.float32)
+        y = as_floats(y)
     is_open = reads_by_patient() and wanted.may_take_classes and wanted.target_kind is None
     if is_open and not (y % 1).any() and np.abs(y).max() < 2**63:
         y = y.astype(np.int64)  # the task's code may rely on the dtype of a simulation
@@ -331,9 +332,9 @@ def _part(table: FileTable, features: Features, file: Path) -> _Part:
     if isinstance(wanted.target, str):
         y, units[wanted.target] = TargetColumn.named(table, wanted.target).read()
     else:
-        y = np.empty((len(x), len(wanted.targets)), np.float32)
-        for index, name in enumerate(wanted.targets):
-            y[:, index], units[name] = ColumnReader.named(table, name).numbers()
+        targets = [ColumnReader.named(table, name).numbers() for name in wanted.targets]
+        y = np.stack([one.array for one in targets], axis=1)
+        units |= {name: one.unit for name, one in zip(wanted.targets, targets, strict=True)}
     clients, groups, times = (
         ColumnReader.named(table, name).identifiers(kind) if name else np.array([], np.str_)
         for kind, name in (

@@ -45,11 +45,6 @@ def choose_features(table: FileTable, may_be_empty: Callable[[str], bool]) -> Fe
             unused.append(name or str(place + 1))
         else:
             features.append(name)
-    if "" in features and not table.wanted.keep_index:
-        table.doubts.append(
-            f"column {table.sheet.names.index('') + 1} has no name, and is read as a feature. "
-            "To leave it out, list the others in features=[…]"
-        )
     if empty:
         names = format_names([name for name in empty if name])
         left_out.append(format_count(len(empty), "empty column") + (f" ({names})" if names else ""))
@@ -76,8 +71,8 @@ def _kind_of_index(table: FileTable, place: int) -> str:
         return "row numbers"
     if name in table.sheet.index:
         return "pandas' index"
-    # If a column without a name is not the first one, unique numbers may not be row numbers.
-    in_any_order = not place or bool(name)
+    # pandas saves its index first. In another place, unique numbers may be measurements.
+    in_any_order = not place or name.startswith("Unnamed: 0")
     if UNNAMED.fullmatch(name) and _are_row_numbers(column.trimmed, in_any_order):
         return "row numbers"
     if not name and not place and _are_row_names(column.trimmed):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -29,7 +30,7 @@ class Features:
         #: A site lists its categories, so further words cost no inputs.
         self._has_limit = not reads_by_patient()
 
-    def read(self, table: FileTable) -> tuple[NDArray[np.float32], dict[str, str]]:
+    def read(self, table: FileTable) -> tuple[NDArray[Any], dict[str, str]]:
         """Returns values as in ``RawTable``, and each column's unit or ""."""
         table.use(self.rules)
         if reads_by_patient():
@@ -47,7 +48,9 @@ class Features:
             if not has_value.any():
                 continue
             if rule.column.categories is None:
-                values[has_value, feature], units[name] = column.numbers()
+                numbers, units[name] = column.numbers()
+                values = values.astype(np.result_type(values, numbers), copy=False)
+                values[has_value, feature] = numbers
             else:
                 words, rows = column.words()
                 values[has_value, feature] = self._coded(feature, words, table.source)[rows]
@@ -67,7 +70,7 @@ class Features:
         )
 
     def encoded(
-        self, values: NDArray[np.float32], units: Mapping[str, str], source: object
+        self, values: NDArray[Any], units: Mapping[str, str], source: object
     ) -> Encoded | None:
         """Returns all files' values with their encoding; None if they are the inputs already."""
         if all(rule == Rule(ColumnEncoding(name=rule.column.name)) for rule in self.rules):

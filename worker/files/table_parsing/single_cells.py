@@ -19,6 +19,7 @@ from fluffle.schemas import UserError
 from fluffle.schemas.metadata.table_encoding import ColumnEncoding
 from fluffle.worker.data.feature_encoding import Rule
 from fluffle.worker.data.groups import names_a_group
+from fluffle.worker.data.precision import to_float32
 from fluffle.worker.data.spellings import category_indices, spelling_key
 from fluffle.worker.files.reading_summary import format_names
 from fluffle.worker.files.table_formats import cell_parsing
@@ -109,7 +110,7 @@ class SingleCells:
         else:
             read = partial(self._number, rule.column.name, unit, fits, units)
             values = self._read(place, read, gaps).astype(np.float64)
-        is_wrong = ~np.isfinite(arrow_columns.to_float32(values)) & ~gaps
+        is_wrong = ~np.isfinite(to_float32(values)) & ~gaps
         self._drop(place, is_wrong, lambda row: f"{values[row]} is not a finite 32-bit number")
         self._sheet.columns[place] = pa.chunked_array([pa.array(values, mask=gaps | is_wrong)])
         if len(units) > 1 and not unit:

@@ -6,15 +6,18 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import permutations
 from pathlib import Path
+from typing import Any
 
 import numpy as np
+from numpy.typing import NDArray
 
 from fluffle.worker.data.alignment import description_of
 from fluffle.worker.data.client_data import ClientData
 from fluffle.worker.data.column_summaries import MAX_CLIENTS
+from fluffle.worker.data.column_warnings import is_code_of, missing_value_codes, numbers_rows
 from fluffle.worker.data.date_parsing import time_span
 from fluffle.worker.data.description_diff import MIN_VALUES
-from fluffle.worker.data.feature_encoding import Encoded
+from fluffle.worker.data.feature_encoding import Encoded, Rule
 from fluffle.worker.data.groups import count_groups, group_size_warnings, shared_group_warnings
 from fluffle.worker.data.missing_cells import is_missing
 from fluffle.worker.data.spellings import PART
@@ -22,12 +25,10 @@ from fluffle.worker.files.reading_summary import (
     format_classes,
     format_count,
     format_names,
-    is_code_of,
-    is_row_counter,
 )
 from fluffle.worker.files.table_formats import cell_parsing
 from fluffle.worker.files.table_formats.sheet import ColumnRequest
-from fluffle.worker.files.table_parsing.features import Features
+from fluffle.worker.files.table_parsing.error_hints import drop_rows_hint
 from fluffle.worker.files.table_parsing.name_warnings import missing_name_warnings
 
 #: With fewer rows, it is normal that many rows have their own class.
@@ -42,6 +43,7 @@ def facts_about_examples(
     """Yields the parts of ``ClientData.understood`` that describe the examples."""
     yield format_count(len(data.y), "row")
     learnt = [f"{name} in {units[name]}" if name in units else name for name in features]
+    learnt = [name or "a column without a name" for name in learnt]
     yield f"{'feature' if len(features) == 1 else 'features'} {format_names(learnt)}"
     if data.classes:
         kind = format_classes(data.classes)
@@ -78,10 +80,16 @@ def facts_about_encoding(encoded: Encoded) -> Iterator[str]:
     yield format_count(len(encoded.encoding.inputs), "input")
 
 
-def column_warnings(wanted: ColumnRequest, features: Features, data: ClientData) -> Iterator[str]:
-    """Yields warnings about columns that are probably not meant as features or as the target."""
+def column_warnings(
+    wanted: ColumnRequest, rules: Sequence[Rule], data: ClientData, files: NDArray[Any]
+) -> Iterator[str]:
+    """Yields warnings about columns that are probably not meant as features or as the target.
+
+    files: the number of each row's file.
+    """
     remedy = "choose other columns with features=[…]"
-    for rule, column in zip(features.rules, data.x.T, strict=True):
+    parts = files if data.owners is None else files * len(data.clients) + data.owners
+    for rule, column in zip(rules, data.x.T, strict=True):
         name = rule.column.name
         if isinstance(wanted.target, str) and is_code_of(column, data.y):
             yield (
@@ -89,10 +97,36 @@ def column_warnings(wanted: ColumnRequest, features: Features, data: ClientData)
                 f"the target, {remedy}"
             )
         may_count = rule.column.categories is None and wanted.features is None
-        if may_count and not wanted.keep_index and is_row_counter(column):
-            yield f"{name} goes up by 1 from row to row. If it is a row number, {remedy}"
+        if may_count and not wanted.keep_index and numbers_rows(name, column, parts):
+            yield f"{name} seems to have row numbers. If it is no measurement, {remedy}"
+    yield from missing_code_warnings(wanted, rules, data.x, None if data.classes else data.y)
     if data.classes and len(data.y) >= _FEW and 2 * len(np.unique(data.y)) > len(data.y):
         yield f"almost every row has its own class of {wanted.target}. Check the target"
+
+
+def missing_code_warnings(
+    wanted: ColumnRequest, rules: Sequence[Rule], x: NDArray[Any], y: NDArray[Any] | None = None
+) -> Iterator[str]:
+    """Yields a warning for each feature or target with numbers that may mean a missing value."""
+    features = {rule.column.name: rule for rule in rules}
+    columns = [*zip((rule.column.name for rule in rules), x.T, strict=True)]
+    columns += [] if y is None else zip(wanted.targets, y.reshape(len(y), -1).T, strict=True)
+    for name, column in columns:
+        rule = features.get(name)
+        codes, rows = (
+            ([], 0) if rule and rule.column.categories is not None else missing_value_codes(column)
+        )
+        if not codes:
+            continue
+        remedy = f"add {drop_rows_hint(wanted, rules, name, *codes)}"
+        if rule and wanted.is_like:
+            remedy = "empty these cells"
+        elif rule and rule.takes_gaps:
+            remedy = f"add missing={{{name!r}: [{', '.join(codes)}]}}"
+        yield (
+            f"{name}: {' or '.join(codes)} in {format_count(rows, 'row')} is read as a number. If "
+            f"it means a missing value, {remedy}"
+        )
 
 
 def class_code_warnings(wanted: ColumnRequest, data: ClientData) -> Iterator[str]:

@@ -127,7 +127,9 @@ def _try_parts(plan: Plan, experiment: Experiment | None) -> None:
     _try_again(trainer, probe, warns=repeats)
     disorder = check_order(trainer.prepared(parts[-1], training=False)) if is_first else None
     if warns:
-        warn_without_model(task, has_test, probe.objective.takes_classes)
+        is_double = any(one.dtype == torch.float64 for one in trainer.model.parameters())
+        rounds = not (probe.objective.has_step or is_double)
+        warn_without_model(task, has_test, probe.objective.takes_classes, rounds)
         _warn_of_named_frozen(plan, trainer.weights)
         log_label(task)
         log_training_step(task, trainer.model)
