@@ -113,7 +113,10 @@ class Split:
         salt = f"{self.seed}/{repeats}" if repeats else self.seed
         texts = (f"{salt}:{own_name(name)}".encode(errors="replace") for name in names.tolist())
         lots = np.array([int.from_bytes(hashlib.sha256(text).digest()[:6]) for text in texts])
-        lots = lots / 2**48
+        return self.by_lot(lots / 2**48)
+
+    def by_lot(self, lots: Array) -> Mask:
+        """Returns which of these numbers between 0 and 1 are held out."""
         if self.test is not None:
             return lots < self.test
         return np.asarray(np.floor(lots * (self.folds or 1)) == self.fold)

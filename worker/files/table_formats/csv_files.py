@@ -46,15 +46,19 @@ def read_text(
     delimiter: str | None,
     encoding: str | None,
     given: list[str] | None,
+    may_grow: bool = False,
 ) -> Sheet:
     """Returns the table in this text. Lines above the header are left out.
 
     wanted: names of columns. The header is the first record that has all these names.
     given: the columns' names, if the table has no header.
+    may_grow: whether a last line without a line break may be half a row, and is left out.
     """
     if delimiter is not None and (len(delimiter) != 1 or delimiter in '"\r\n' or delimiter > "~"):
         raise UserError(f"delimiter={delimiter!r} must be one character, such as ',' or ';'")
     text = _decoded(source, data, encoding).removeprefix("\ufeff").rstrip("\x1a").encode()
+    end = max(text.rfind(b"\n"), text.rfind(b"\r")) + 1 if may_grow else len(text)
+    text, unfinished = text[:end], bool(text[end:].strip())
     if not text or text.isspace():
         raise NoRows(f"{source} is empty")
     if text.endswith((b"\n\n", b"\r\n\r\n", b"\r\r")):  # a note may stand before the empty lines
@@ -84,6 +88,7 @@ def read_text(
     table = _table(source, text, found.place, mark, given)
     table.has_undecoded = has_undecoded
     table.may_lack_header = given is None
+    table.left_out["line without its line break"] = int(unfinished)
     return table
 
 

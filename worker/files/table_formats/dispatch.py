@@ -11,6 +11,8 @@ import pyarrow as pa
 
 from fluffle.base.errors import printable
 from fluffle.schemas import UserError
+from fluffle.worker.data.growing_rows import may_grow
+from fluffle.worker.files.folder_listing import compressed_endings
 from fluffle.worker.files.table_formats.csv_files import read_text
 from fluffle.worker.files.table_formats.sheet import Sheet
 from fluffle.worker.files.table_formats.type_detection import is_workbook, read_decompressed
@@ -40,8 +42,9 @@ def sheet_in(file: Path, wanted: Sequence[str], form: FormatOptions, is_alone: b
         return read_workbook(str(file), data, wanted, form.sheet, names)
     if form.sheet is not None and is_alone:
         raise UserError(f"{file} is not a workbook. Omit sheet=")
+    grows = may_grow(file) and file.suffix.lower() not in compressed_endings([""])
     try:
-        return read_text(str(file), data, wanted, form.delimiter, form.encoding, names)
+        return read_text(str(file), data, wanted, form.delimiter, form.encoding, names, grows)
     except csv.Error as error:
         raise UserError(f"{file}, {error}") from None
 

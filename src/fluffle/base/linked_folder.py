@@ -1,0 +1,38 @@
+"""Replaces all files of a folder in one step. The folder is a link into a hidden one beside it."""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+from fluffle.base.durable_files import make_folders, sync_file, sync_folder
+
+#: So many replaced folders stay, for a program that has resolved the link and still reads.
+_KEPT = 2
+
+
+@contextmanager
+def replacing_folder(link: Path) -> Iterator[Path]:
+    """Yields an empty folder. If the caller succeeds, ``link`` leads to it. Raises: OSError."""
+    store = link.with_name(f".{link.name}")
+    before = link.readlink().name if link.is_symlink() else ""
+    number = int(before) + 1 if before.isdecimal() else 1
+    folder = store / str(number)
+    shutil.rmtree(folder, ignore_errors=True)  # a crash may have left it
+    make_folders(folder)
+    try:
+        yield folder
+        for path in (*folder.rglob("*"), folder):
+            (sync_folder if path.is_dir() else sync_file)(path)
+        new = store / "link"
+        new.unlink(missing_ok=True)
+        new.symlink_to(folder.relative_to(link.parent))  # the parent may be mounted elsewhere
+        new.replace(link)
+    except BaseException:
+        shutil.rmtree(folder, ignore_errors=True)
+        raise
+    sync_folder(link.parent)
+    for old in {*store.iterdir()} - {store / str(number - age) for age in range(_KEPT + 1)}:
+        shutil.rmtree(old, ignore_errors=True)
