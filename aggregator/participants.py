@@ -18,6 +18,7 @@ from fluffle.aggregator.coordinator.effects import (
     MakeVersion,
     NoteSpeculation,
     RecordDeparture,
+    RecordNewData,
 )
 from fluffle.aggregator.ledger.experiment_and_environment import MAX_DEVICE_NAME, record_device
 from fluffle.aggregator.ledger.facts.site_verdicts import newest_verdicts
@@ -99,8 +100,10 @@ class Participants(Observer):
         self._machines.flush_news()
 
     def after(self, effect: Effect) -> None:
-        """Follow which sites have withdrawn, and which workers fail."""
-        if isinstance(effect, BlameWorker):
+        """Follow which sites have withdrawn, whose data are new, and which workers fail."""
+        if isinstance(effect, RecordNewData):
+            self._ledger.record_new_data(effect)
+        elif isinstance(effect, BlameWorker):
             self._record_blame(effect)
         elif isinstance(effect, NoteSpeculation):
             _log_speculation(effect)
@@ -247,6 +250,8 @@ class Participants(Observer):
                 return coordinator.on_report(client, now, PauseReport.of(envelope.headers))
             case "joined":
                 return coordinator.on_joined(client, now)
+            case "new_data":
+                return coordinator.on_new_data(client, event.data_edition, now)
             case "left":
                 return coordinator.on_left(client, now)
             case "unable":  # a site with a privacy budget reports no failure

@@ -33,7 +33,8 @@ groups:
       - alert: FluffleRunStandsStill
         expr: >-
           (changes(fluffle_global_version[1h]) == 0 and fluffle_global_version offset 1h
-          and fluffle_aggregator_leads == 1 unless fluffle_run_finished == 1)
+          and fluffle_aggregator_leads == 1 unless fluffle_run_finished == 1
+          unless fluffle_run_rests == 1)
           * on (instance) group_left (run_id, federation) fluffle_run_info
         for: 5m
         labels: {severity: warning}

@@ -23,7 +23,7 @@ from fluffle.schemas.wire.task_headers import RunTask
 class Plan(PlanTable):
     """How clients train a model: the part of an experiment that is sent with the model."""
 
-    newer = ("averaged_updates", "dp_sgd", "scheduled_rate")
+    newer = ("averaged_updates", "dp_sgd", "endless", "scheduled_rate")
 
     seed: int = Field(ge=0, lt=2**32)
     sends: Literal["delta", "weights"]
@@ -57,6 +57,8 @@ class Plan(PlanTable):
     secure: SecurePlan | None = None
     #: Whether the strategy sends extras, or gives turns their own weights or work.
     extras: Literal[True] | None = None
+    #: Whether the run has no last version.
+    endless: Literal[True] | None = None
     #: Has no effect. The models in stored checkpoints and on a broker may have it.
     scheduled_rate: Literal[True] | None = None
 
@@ -65,6 +67,11 @@ class Plan(PlanTable):
     _run: RunTask | None = PrivateAttr(None)
     _task_seed: int | None = PrivateAttr(None)
     _deals_patients: bool = PrivateAttr(False)
+
+    @property
+    def is_endless(self) -> bool:
+        """Whether the run has no last version."""
+        return bool(self.endless)
 
     @property
     def task_seed(self) -> int:
@@ -186,6 +193,7 @@ class Plan(PlanTable):
             identity="broker" if experiment.identity == "broker" else None,
             asks=asks,
             extras=extras or None,
+            endless=experiment.experiment.is_endless or None,
             update=experiment.update_steps or None,
             bits=experiment.bits,
             weights=experiment.weights,

@@ -8,8 +8,10 @@ from typing import Annotated, Literal, get_args
 
 from pydantic import (
     AfterValidator,
+    BeforeValidator,
     Field,
     FiniteFloat,
+    PlainSerializer,
 )
 
 from fluffle.schemas.metrics.criterion import Criterion
@@ -40,6 +42,22 @@ from fluffle.schemas.tables.update_steps import Bits, Cast, Quantise, Steps, rou
 
 #: The keys of [experiment] with which an evaluation can end a run.
 BY_RESULTS = ("target_accuracy", "target_value", "patience")
+#: The number of versions that "endless" stands for. No run reaches it.
+ENDLESS = 2**53
+
+
+def _number_of_versions(given: object) -> object:
+    if isinstance(given, str) and given != "endless":
+        raise ValueError('must be a whole number or "endless"')
+    return ENDLESS if given in ("endless", math.inf) else given
+
+
+_Versions = Annotated[
+    int,
+    Field(ge=1, le=ENDLESS),
+    BeforeValidator(_number_of_versions),
+    PlainSerializer(lambda number: "endless" if number == ENDLESS else number, when_used="json"),
+]
 
 
 def _checked_criterion(text: str) -> str:
@@ -55,8 +73,9 @@ class ExperimentTable(Table):
     name: Annotated[str, AfterValidator(checked_name)] = "experiment"
     #: The seed of all random choices: initial weights, partition, selection and training.
     seed: int = Field(42, ge=0, lt=2**32)
-    #: Stop after this many versions.
-    versions: Annotated[int, MayChange()] = Field(100, ge=1, le=2**53)
+    #: Stop after this many versions. "endless": a run among sites never ends. It rests while no
+    #: site has new data, and forgets the details of old versions.
+    versions: Annotated[_Versions, MayChange()] = 100
     #: The metric that chooses the best version, and that target_value and patience follow: "auc",
     #: or with its direction, "highest dice" or "lowest mae". The task must have this metric.
     #: Default: the accuracy, or the loss if the task has no accuracy.
@@ -73,6 +92,11 @@ class ExperimentTable(Table):
     min_delta: Annotated[NonNegative, MayChange()] = 0.0
     #: Stop after this time, in minutes.
     max_minutes: Annotated[Positive | None, MayChange()] = None
+
+    @property
+    def is_endless(self) -> bool:
+        """Whether the run has no last version."""
+        return self.versions == ENDLESS
 
     @property
     def stops_by_results(self) -> bool:

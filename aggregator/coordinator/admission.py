@@ -11,9 +11,12 @@ import re
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass
+from itertools import chain
 from pathlib import Path
 
 from fluffle.aggregator.coordinator.buffer import Buffer
+from fluffle.aggregator.coordinator.data_changes import DataChanges
+from fluffle.aggregator.coordinator.drift import Drift
 from fluffle.aggregator.coordinator.effects import ResumeState, UpdateRecord
 from fluffle.aggregator.coordinator.lora_ranks import pad_to_full_rank
 from fluffle.aggregator.coordinator.norms import all_finite, norms_of
@@ -130,6 +133,10 @@ class UpdateAdmission:
         self.outliers = OutlierDetector(
             experiment.admission, sends, checkpoint.recent, checkpoint.firsts
         )
+        known = [*chain(checkpoint.firsts, *checkpoint.recent, checkpoint.buffered)]
+        known = [record for record in known if is_site(record.client)]
+        self.changes = DataChanges(checkpoint, known)
+        self._drift = Drift(experiment, self.outliers, self.changes, known)
         # The order of arrival must not decide in a deterministic cohort, nor under [privacy].
         self._compares_in_buffer = not (experiment.aggregation.deterministic or experiment.privacy)
         for record in checkpoint.buffered if self._compares_in_buffer else ():
@@ -177,10 +184,13 @@ class UpdateAdmission:
         if self._compares_in_buffer:
             self.outliers.note(record)
         if self._rejects_long and self.outliers.too_long(record, model):
-            if is_site(update.client):
+            if not is_site(update.client):
+                return "too_long"
+            if not self._drift.explains(record, buffer, self._too_long):
                 self._too_long[update.client] += 1
-            return "too_long"
+                return "too_long"
         if is_site(update.client):
+            self._drift.count(record)
             self.residents[update.client] = update.base_version
             del self._too_long[update.client]
         return AdmittedUpdate(update, record)

@@ -148,6 +148,7 @@ class Coordinator:
         self.buffer = state.buffer
         self.turns = state.turns
         self.roster = state.turns.roster
+        self.rest = state.rest
         self._timers = state.timers
         self.admission = admission = UpdateAdmission(
             experiment,
@@ -346,6 +347,15 @@ class Coordinator:
         has_answered = self._update_handler.has_answered(site)
         self.liveness.joins(site, self.published, now, has_answered)
         return self._advance_after([], now)
+
+    def on_new_data(self, site: str, edition: int | None, now: float) -> list[Effect]:
+        """Handle a site that has read new data. It repeats this until it has trained on them."""
+        if self.phase != "running":
+            return []
+        effects = self.admission.changes.announce(site, edition, self.version + 1)
+        if effects or edition is None:
+            self.rest.end(now)
+        return self._advance_after(effects, now)
 
     def on_left(self, site: str, now: float) -> list[Effect]:
         """Handle a site that stops."""

@@ -7,7 +7,7 @@ the run ends. The test metrics are only reported.
 ``patience`` works as in Keras's ``EarlyStopping``, and counts the evaluations since the result
 last improved by more than ``min_delta``. Each version counts once, so a repeated evaluation or a
 second evaluator changes nothing. If the yardstick changes, for example because another site begins
-to share its metrics, earlier results no longer count.
+to share its metrics, earlier results no longer count. The same holds after a change of the data.
 """
 
 from __future__ import annotations
@@ -49,10 +49,14 @@ class EarlyStopping:
     def measure_with(self, yardstick: str) -> None:
         """Set the yardstick of the next evaluation. If it is new, forget the earlier results."""
         if self.yardstick not in ("", yardstick):
-            self._newest = -1
-            self._best = None
-            self._waited = 0
+            self.begin_again()
         self.yardstick = yardstick
+
+    def begin_again(self) -> None:
+        """Forget the earlier results."""
+        self._newest = -1
+        self._best = None
+        self._waited = 0
 
     def reason(self, version: int, metrics: Mapping[str, float]) -> str | None:
         """Returns the reason why this evaluation ends the run. Returns None if the run

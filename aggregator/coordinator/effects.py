@@ -150,6 +150,15 @@ class RecordDeparture:
 
 
 @dataclass(frozen=True, slots=True)
+class RecordNewData:
+    """Record the newest editions of the data, and forget the best version."""
+
+    editions: dict[str, int]
+    #: Only this version and later ones can be the best one.
+    compared_from: int
+
+
+@dataclass(frozen=True, slots=True)
 class Unmask:
     """Ask the helper for the sum of the masks in a closed buffer. Accept no updates until the
     helper answers.
@@ -250,6 +259,7 @@ Effect = (
     | SaveBuffer
     | RejectBuffer
     | RecordDeparture
+    | RecordNewData
     | Unmask
     | RecordFailure
     | SkipFailure
@@ -309,6 +319,9 @@ class ResumeState:
     #: newest evaluation. ``yardstick``: that of the newest evaluation; "" if there is none.
     evaluations: list[tuple[int, dict[str, float]]] = field(default_factory=list)
     yardstick: str = ""
+    #: As in the last ``RecordNewData``.
+    editions: dict[str, int] = field(default_factory=dict)
+    compared_from: int = 0
     #: For each site that shares metrics: its newest metrics, by version.
     site_results: dict[str, dict[int, dict[str, float]]] = field(default_factory=dict)
     #: The bins that came with these metrics, by site and version.

@@ -10,6 +10,7 @@ expected length is the larger of:
   number is at most the longest update in them.
 
 Rejected first updates are compared too, so one very short update cannot shut out all others.
+If the sites' data change, ``drift`` admits longer updates.
 
 Values that are sent instead of deltas are measured from the current model, which has moved during
 the training. Their limit is therefore multiplied by the square root of 1 + staleness. At the start
@@ -20,11 +21,13 @@ version has only one client, if you use your own strategy, or with ``aggregation
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from math import inf, sqrt
+from statistics import median_low
 
 import numpy as np
 
+from fluffle.aggregator.coordinator.buffer import Buffer
 from fluffle.aggregator.coordinator.client_selector import client_order
 from fluffle.aggregator.coordinator.effects import UpdateRecord
 from fluffle.aggregator.coordinator.norms import model_norm
@@ -114,12 +117,24 @@ class OutlierDetector:
 
     def too_long(self, update: UpdateRecord, model: Tensors) -> bool:
         """Returns whether a group of the update's tensors is far longer than expected."""
+        return any(self.long_groups(update, model))
+
+    def long_groups(self, update: UpdateRecord, model: Tensors) -> Iterator[str]:
+        """Yields the groups of the update's tensors that are far longer than expected."""
         for group, norm in update.norms.items():
             scale = self._scale(group, model)
             always = _ALWAYS if self._has_witnesses(update, group) else _BESIDE_ONE
             if not (norm <= always * scale or norm <= self._limit(update, group, scale)):
-                return True
-        return False
+                yield group
+
+    def lengths(self, group: str, buffer: Buffer) -> tuple[float, float, float]:
+        """Returns a group's length in a usual first update, in the model, and in the longest update
+        of the last versions and the buffer.
+        """
+        firsts = [first.norms.get(group, 0.0) for first in self._firsts.values()]
+        held = [record.norms.get(group, 0.0) for record in buffer.records]
+        longest = max([0.0, *self._column(group), *held])
+        return median_low(firsts or [0.0]), self._scale(group, buffer.model), longest
 
     def _has_witnesses(self, update: UpdateRecord, group: str) -> bool:
         others = len(self._firsts) - (update.client in self._firsts)

@@ -9,6 +9,7 @@ from fluffle.aggregator.coordinator.client_selector import Selector
 from fluffle.aggregator.coordinator.cohort_turns import CohortTurns
 from fluffle.aggregator.coordinator.concurrent_turns import ConcurrentTurns
 from fluffle.aggregator.coordinator.effects import ResumeState
+from fluffle.aggregator.coordinator.rest import Rest
 from fluffle.aggregator.coordinator.timers import Timers
 from fluffle.aggregator.coordinator.turns import Turns
 from fluffle.aggregator.strategies.base import Strategy
@@ -45,6 +46,7 @@ class RunState:
         turns_class = CohortTurns if experiment.participation.mode == "cohort" else ConcurrentTurns
         self.turns: Turns = turns_class(experiment, stamp, checkpoint, plan, selector)
         self.timers = Timers(experiment, checkpoint.elapsed_s)
+        self.rest = Rest(experiment.experiment.is_endless, self.turns.roster, self.timers)
 
     @property
     def published(self) -> int:

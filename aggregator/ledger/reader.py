@@ -12,7 +12,7 @@ from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Any
 
-from pydantic import ValidationError
+from pydantic import BaseModel, ValidationError
 
 from fluffle.aggregator.coordinator.effects import ResumeState, UpdateRecord
 from fluffle.aggregator.coordinator.outliers import FIRSTS, VERSIONS
@@ -77,6 +77,21 @@ class UnknownExperiment(UserError):
         )
 
 
+class Pruned(BaseModel):
+    """What remains of the versions that ``pruning`` has deleted."""
+
+    #: The ledger has all versions from this one on, and only some earlier ones.
+    until: int = 0
+    #: For each site: the number of its deleted updates, and the name of its state before ``until``.
+    updates: dict[str, int] = {}
+    states: dict[str, str] = {}
+
+    @property
+    def counted(self) -> int:
+        """The number of deleted updates."""
+        return sum(self.updates.values())
+
+
 class LedgerReader:
     """Reads the ledger of one run. Not thread-safe."""
 
@@ -135,6 +150,16 @@ class LedgerReader:
         except ValidationError as error:
             raise UnknownExperiment(self.folder / LEDGER, error) from error
 
+    @property
+    def pruned(self) -> Pruned:
+        """What an endless run has deleted."""
+        return Pruned.model_validate_json(self.meta.get("pruned", "{}"))
+
+    @property
+    def compared_from(self) -> int:
+        """The first version since the last change of the data."""
+        return int(self.meta.get("compared_from", 0))
+
     def latest_version(self) -> int:
         """Returns the number of the newest version. Returns -1 if the run has no version yet."""
         return int(self.query("SELECT COALESCE(MAX(version), -1) FROM versions")[0][0])
@@ -157,7 +182,7 @@ class LedgerReader:
             raise
 
     def hashes(self) -> list[str]:
-        """Returns the hash of each version's weights, from version 0 on."""
+        """Returns the hash of each recorded version's weights, the oldest first."""
         rows = self.query("SELECT weights_sha256 FROM versions ORDER BY version")
         return [sha256 for (sha256,) in rows]
 
@@ -289,6 +314,8 @@ class LedgerReader:
                 (v, json.loads(text)) for v, text, _, _ in self.evaluations() if v >= first
             ],
             yardstick=newest_yardstick(self._db),
+            editions=json.loads(meta.get("editions", "{}")),
+            compared_from=self.compared_from,
         )
         rows = self.query("SELECT version, file FROM versions ORDER BY version DESC LIMIT 1")
         if not rows:
@@ -306,6 +333,7 @@ class LedgerReader:
         gone = self.departures().get(checkpoint.version, ())
         checkpoint.state = without_sites(checkpoint.state, gone)
         checkpoint.updates = self.count("updates WHERE disposition = 'counted' AND version > 0")
+        checkpoint.updates += self.pruned.counted
         checkpoint.buffered = buffered_records(self._db)
         recent = range(max(1, checkpoint.version - VERSIONS + 1), checkpoint.version + 1)
         checkpoint.recent = [version_records(self._db, version) for version in recent]
@@ -362,7 +390,7 @@ class LedgerReader:
         """Yields every version together with its updates, in order. Only one version is in
         memory at a time.
         """
-        for version in range(1, self.latest_version() + 1):
+        for version in range(max(1, self.pruned.until), self.latest_version() + 1):
             yield version, version_records(self._db, version)
 
     def optional_facts(self) -> dict[str, dict[str, Any]]:
@@ -373,16 +401,21 @@ class LedgerReader:
         """Returns whether the ledger has the table ``optional_facts``."""
         return has_table(self._db, "optional_facts")
 
-    def client_states(self, with_buffer: bool = True) -> dict[str, str]:
+    def client_states(self, with_buffer: bool = True, before: int | None = None) -> dict[str, str]:
         """Returns for each client the name of the state that the client had after its last update.
         Only updates in a version count, and if ``with_buffer`` is True, those in the open buffer.
+        before: only versions before this one count.
         """
-        names: dict[str, str] = {}
+        pruned = self.pruned
+        names = pruned.states
         for client, turn, base_version in self.query(
             "SELECT client, turn, base_version FROM updates"
             " WHERE turn > 0 AND disposition IN ('counted', ?)"
+            " AND (version IS NULL OR version BETWEEN ? AND ?)"
             " ORDER BY version IS NULL, version, position",
             "buffered" if with_buffer else "counted",
+            pruned.until,
+            self.latest_version() if before is None else before - 1,
         ):
             names[client] = state_name(names.get(client, ""), turn, base_version)
         return names

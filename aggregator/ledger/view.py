@@ -188,6 +188,8 @@ def read_run_facts(ledger: LedgerReader, before: RunFacts | None = None) -> RunF
         before = None
     last, known = (before.last_update, before.by_staleness) if before else (0, {})
     closed_by, counted = (dict(before.closed_by), before.counted) if before else ({}, 0)
+    if before is None:
+        counted = ledger.pruned.counted
     for reason, versions, size in ledger.query(
         "SELECT closed_by, COUNT(*), TOTAL(updates) FROM versions"
         " WHERE closed_by != 'initial' AND version > ? GROUP BY 1",

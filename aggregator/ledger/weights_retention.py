@@ -105,6 +105,8 @@ def new_best(ledger: LedgerReader, evaluation: Evaluation) -> str | None:
     best = ledger.meta.get("best")
     if score is None or (best is not None and score <= json.loads(best)[2]):
         return None
+    if evaluation.version < ledger.compared_from:
+        return None
     rows = ledger.query("SELECT file FROM versions WHERE version = ?", evaluation.version)
     if rows and (ledger.store.folder / rows[0][0]).exists():
         return json.dumps([evaluation.version, rows[0][0], score])

@@ -18,6 +18,7 @@ from pathlib import Path
 
 from fluffle.aggregator.coordinator.effects import (
     MakeVersion,
+    RecordNewData,
     ResumeState,
     SaveBuffer,
     UpdateRecord,
@@ -26,6 +27,7 @@ from fluffle.aggregator.ledger.change_capture import Replicator
 from fluffle.aggregator.ledger.client_states import StateKey, delete_other_states, insert_states
 from fluffle.aggregator.ledger.facts.totals import Traffic
 from fluffle.aggregator.ledger.machine_records import Faults, Stay, write_workers
+from fluffle.aggregator.ledger.pruning import prune
 from fluffle.aggregator.ledger.rollback_versions import RollbackVersions, keeps_older_versions
 from fluffle.aggregator.ledger.site_results import delete_means, insert_result, newest_yardstick
 from fluffle.aggregator.ledger.start_or_resume import RunEntry
@@ -83,6 +85,7 @@ class Ledger(RunEntry):
         self.store = WeightsStore(folder, durable) if replica is None else replica.store
         self._archive: Archive | None = None
         self._every_updates = 0
+        self._is_endless = False
         self._has_user_strategy = False
         self._older: RollbackVersions | None = None
         #: Rejected messages with a row, by reason and sender; None until these messages have been
@@ -104,6 +107,7 @@ class Ledger(RunEntry):
         self._has_rejected = None
         experiment = self.experiment
         self._every_updates = experiment.evaluation.every_updates
+        self._is_endless = experiment.experiment.is_endless
         self._has_user_strategy = self._cache.compares_values = not is_built_in(experiment)
         if keeps_older_versions(experiment):
             self._older = RollbackVersions(self, replicated=self._replica is not None)
@@ -210,6 +214,10 @@ class Ledger(RunEntry):
             delete_other_states(self._db, states)
             self._forget_buffer()
             self._set(turn=made.turn, elapsed_s=elapsed_s)
+            if self._is_endless and (pruned := prune(self, self._db, made.version, keep)):
+                self._set(pruned=pruned.model_dump_json())
+                self._rejections = None
+                self._failures.clear()
         awaited = awaited_files(self, self._every_updates)
         self.store.keep(self._needed_files(keep) | awaited, self.epoch)
 
@@ -302,6 +310,13 @@ class Ledger(RunEntry):
         """Record that a site has withdrawn."""
         with self._transaction():
             self._note_departures({site})
+
+    def record_new_data(self, new: RecordNewData) -> None:
+        """Record that some data have changed. The best version so far is one of other data."""
+        with self._transaction():
+            self._set(editions=json.dumps(new.editions), compared_from=new.compared_from)
+            if (best := self.best()) is not None and best[0] < new.compared_from:
+                self._db.execute("DELETE FROM meta WHERE key = 'best'")
 
     def reason_rejected(self, message_id: str, message_sha256: Callable[[], str]) -> str | None:
         """If this message was rejected before, returns the reason; otherwise None. The message's

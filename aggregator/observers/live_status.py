@@ -140,6 +140,7 @@ class StatusObserver(Observer):
             pause_s=self.troubles.pause_s,
             longest_pause_s=self.troubles.longest_pause_s,
             missing_sites=self.waits.sentences()[:400],
+            rests=coordinator.rest.since is not None,
             busy=self.troubles.busy,
             slow_link=self._slow_link()[:400],
         )

@@ -8,7 +8,7 @@ from itertools import islice
 from math import inf
 
 from fluffle.aggregator.coordinator.coordinator import Coordinator
-from fluffle.aggregator.coordinator.effects import Effect, Finish, MakeVersion
+from fluffle.aggregator.coordinator.effects import Effect, Finish, MakeVersion, Publish
 from fluffle.aggregator.coordinator.failed_trainings import required_updates
 from fluffle.aggregator.coordinator.refusal_messages import CAUSES
 from fluffle.aggregator.coordinator.version_decision import Wait
@@ -17,6 +17,7 @@ from fluffle.aggregator.observers.presence import Presence
 from fluffle.aggregator.run_context import RunContext
 from fluffle.base.durations import human_seconds
 from fluffle.schemas.wire.field_types import is_site
+from fluffle.schemas.wire.run_status import RESTS
 
 _log = logging.getLogger(__name__)
 
@@ -75,6 +76,8 @@ class WaitLog(Observer):
             _log.warning(self._hangs(new))
         self._quarantined = quarantined
         self._absent = [site for site in self._absent if self._state(site) in _ABSENT]
+        if self._is_resting():
+            self._since = self._clock()
         waited_s = self._clock() - self._since
         if waited_s >= self._say_after_s:
             self._say_after_s = 2 * waited_s
@@ -82,17 +85,22 @@ class WaitLog(Observer):
                 _log.info(waiting)
 
     def after(self, effect: Effect) -> None:
-        """Log the sites that a new version or the last version lacks."""
+        """Log the sites that a new version or the last version lacks, and a rest."""
         if isinstance(effect, MakeVersion):
             self._since = self._clock()
             self._say_after_s = self._first_logged_s
             if effect.version and self._coordinator.experiment.residents:
                 self._note_absent(effect)
+        elif isinstance(effect, Publish) and self._is_resting():
+            _log.info(f"version {effect.model.version} is the newest. {RESTS}")
         elif isinstance(effect, Finish) and self._absent and self._was_short:
             _log.warning(
                 f"the last version was made without {self._listed(self._absent)}, so it may fit "
                 "the data there badly"
             )
+
+    def _is_resting(self) -> bool:
+        return self._coordinator.rest.since is not None and self._coordinator.phase == "running"
 
     def _note_absent(self, made: MakeVersion) -> None:
         coordinator = self._coordinator

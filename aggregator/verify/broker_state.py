@@ -112,6 +112,7 @@ def broker_facts(ledger: LedgerReader, view: FederationView) -> Iterator[str]:
             "an aggregator leads on the broker" if view.led else "no aggregator leads on the broker"
         )
     in_versions = ledger.count("updates WHERE disposition = 'counted' AND version > 0")
+    in_versions += ledger.pruned.counted
     rest = ledger.count("updates WHERE disposition != 'counted'")
     if view.updates is not None:
         yield (

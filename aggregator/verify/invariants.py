@@ -49,12 +49,14 @@ def run_is_known(ledger: LedgerReader, experiment: Experiment) -> Iterator[str]:
 
 def versions_are_contiguous(ledger: LedgerReader, experiment: Experiment) -> Iterator[str]:
     """Check that versions are 0, 1, 2, …, that their epochs never decrease, and that their files
-    have matching names.
+    have matching names. An endless run lacks the versions that it has pruned.
     """
     rows = ledger.query("SELECT version, epoch, file FROM versions ORDER BY version")
     epoch = 0
-    for expected, (version, its_epoch, file) in enumerate(rows):
-        if version != expected:
+    until = ledger.pruned.until
+    expected = 0
+    for version, its_epoch, file in rows:
+        if version != expected and not 0 < expected < version <= until:
             yield f"version {expected} is missing; the next version is {version}"
             return
         if its_epoch < epoch:
@@ -68,6 +70,7 @@ def versions_are_contiguous(ledger: LedgerReader, experiment: Experiment) -> Ite
                 f"of another version: {file}"
             )
         epoch = its_epoch
+        expected = version + 1
     if epoch > int(ledger.meta["epoch"]):
         yield (
             f"a version was made in the leader's epoch {epoch}, but the run has only reached the "

@@ -10,6 +10,26 @@ from fluffle.schemas.table_base import NoEffect
 from fluffle.schemas.tables.participation import SITE_NAME
 
 
+def check_endless(experiment: Settings) -> None:
+    """Raises: ValueError if the run has something that cannot go on for ever."""
+    if not experiment.experiment.is_endless:
+        return
+    obstacles = {
+        "only the data of sites can change: name them in participation.residents, and set "
+        "task.clients = 0": experiment.task.clients or not experiment.residents,
+        # An epsilon follows from the records of all updates, and an endless run deletes old ones.
+        "a privacy budget needs an end: remove [privacy], [dp_sgd] and [secure_aggregation]": (
+            experiment.may_have_epsilon
+        ),
+        "the kept updates would fill the disk: remove aggregation.keep_updates": (
+            experiment.aggregation.keep_updates
+        ),
+    }
+    for obstacle, applies in obstacles.items():
+        if applies:
+            raise ValueError(f"experiment.versions is 'endless', but {obstacle}, or give a number")
+
+
 def check_sites(experiment: Settings) -> None:
     """Raises: ValueError if the experiment's sites could not do what it asks."""
     for name in experiment.validators:

@@ -19,6 +19,10 @@ MAX_NAMED = 20
 LIVE = "live.json"
 #: The largest size of a snapshot.
 MAX_BYTES = 64 * 1024
+#: What logs and displays say while an endless run rests.
+RESTS = (
+    "The run rests, because it has learnt the present data. It goes on when a site has new data."
+)
 #: A site reports its work every few seconds. The work is taken to go on for this time.
 SITE_REPORTED_S = 30.0
 
@@ -122,6 +126,8 @@ class RunStatus(_Part):
     longest_pause_s: Seconds = 0.0
     #: For whom the next version waits, or without which sites the run goes on.
     missing_sites: _Text = ""
+    #: Whether an endless run rests, because no site has new data.
+    rests: bool = False
     #: Who spends most of its time on transfers, and the key that helps.
     slow_link: _Text = ""
     #: The share of the recent time that the leader has spent on each stage of its work.

@@ -36,9 +36,10 @@ class EvaluationHandler:
         self._admission = admission
         experiment = run.experiment
         self.newest: Evaluation | None = None
-        self.stopping = EarlyStopping(
-            experiment.experiment, checkpoint.evaluations, checkpoint.yardstick
-        )
+        current = [one for one in checkpoint.evaluations if one[0] >= checkpoint.compared_from]
+        self.stopping = EarlyStopping(experiment.experiment, current, checkpoint.yardstick)
+        self._compared_from = checkpoint.compared_from
+        self._evaluated = max((version for version, _ in checkpoint.evaluations), default=-1)
         self.site_means = SiteMeans(experiment.residents, checkpoint)
         self._strategy_listens = listener_of(run.strategy) is not None
         self._newest_for_strategy = checkpoint.heard
@@ -54,6 +55,10 @@ class EvaluationHandler:
         if reason is not None:
             yield Reject(evaluation.message_id, reason)
             return None
+        # A version that was evaluated already has its result from the earlier rows.
+        first = max(evaluation.version, self._evaluated + 1)
+        source = EVALUATOR if site is None else evaluation.worker
+        yield from self._admission.changes.note(f"rows:{source}", evaluation.data_edition, first)
         if site is not None:
             yield RecordSiteResult(site, evaluation)
             self.site_means.add(site, evaluation)
@@ -95,6 +100,7 @@ class EvaluationHandler:
 
     def _record(self, evaluation: Evaluation) -> RecordEvaluation:
         version = evaluation.version
+        self._evaluated = max(self._evaluated, version)
         yardstick = evaluation_set_name(evaluation.worker)
         known = self.newest if yardstick == self.stopping.yardstick else None
         if known is None or (known.version, known.has_test) <= (version, evaluation.has_test):
@@ -116,7 +122,13 @@ class EvaluationHandler:
 
     def _stop_reason(self, evaluation: Evaluation) -> StopReason | None:
         trouble = self.stopping.trouble(evaluation, self._divergence_advice())
-        reached = self.stopping.reason(evaluation.version, evaluation.metrics)
+        if (first := self._admission.changes.compared_from) != self._compared_from:
+            self._compared_from = first
+            self.stopping.begin_again()
+        is_current = evaluation.version >= first
+        reached = (
+            self.stopping.reason(evaluation.version, evaluation.metrics) if is_current else None
+        )
         if trouble is not None:
             return "failed", trouble
         return None if reached is None else ("finished", reached)

@@ -71,7 +71,7 @@ class VersionMaker:
         """Returns the time at which the strategy wants the next version; inf if it names none."""
         run = self._run
         due_at = getattr(run.strategy, "due_at", None)
-        if due_at is None or run.phase != "running":
+        if due_at is None or run.phase != "running" or run.rest.since is not None:
             return math.inf
         return run.timers.time_of(due_at(run.buffer.state))
 
@@ -131,6 +131,7 @@ class VersionMaker:
     def _start_round(self, now: float) -> Publish:
         self._run.turns.note_published()
         self._liveness.start_version(now)
+        self._run.rest.begin_if_learnt(now)
         self._rounds.start(now)
         return self._publisher.publish()
 

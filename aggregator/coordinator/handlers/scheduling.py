@@ -77,6 +77,10 @@ class RunScheduler:
         if run.buffer.awaits_masks:
             return
         while self.wait is None and run.phase == "running":
+            if run.rest.goes_on(now):
+                run.timers.decide_at = run.rest.until
+                yield from self._checkpoints.save_if_enough()
+                return
             self._rounds.start_first(now)
             # Decide before turns are issued, so that new turns can train for the next version.
             assumed: Outlook = "answers" if run.experiment.task.clients else "complete"

@@ -74,6 +74,9 @@ class UpdateHandler:
             record = UpdateRecord.of(update, record.staleness, record.norms)
         if run.version == 0 and is_built_in(run.experiment):
             yield from self._reject_first_outlier(update)
+        if is_site(update.client):
+            run.rest.count(record, self._admission.changes.is_new_in(record), now)
+            yield from self._admission.changes.count(record, run.version + 1)
         yield Hold(update.update_id)
         run.turns.note_contribution(update, run.published)
         self._straggler_wait.note_examples(update.client, update.examples)
@@ -126,6 +129,7 @@ class UpdateHandler:
         run.timers.await_trainings(now)
         run.turns.count_training(update)
         if is_site(client):
+            run.rest.note_training(client)
             is_newest = is_usable and update.base_version == run.published
             has_answered = is_newest or self.has_answered(client)
             self._liveness.answers(client, update.base_version, run.published, now, has_answered)

@@ -14,7 +14,8 @@ TRAIN = "train_"
 
 
 def history(ledger: LedgerReader, after: int = -1) -> list[Row]:
-    """Returns the rows of all versions after the version ``after``, in order.
+    """Returns the rows of all versions after the version ``after``, in order. An endless run
+    has only its newest ones.
 
     A row has the version's number and time (``time_s`` and ``made_at``), and the reason for closing
     its buffer (``closed_by``). ``time_s`` is the run's time, virtual or real, and ``made_at`` is
@@ -24,12 +25,14 @@ def history(ledger: LedgerReader, after: int = -1) -> list[Row]:
     weighted by examples, have names that begin with ``train_``. If the version was evaluated, the
     row also has ``evaluated_examples`` and the metrics.
     """
+    pruned = ledger.pruned
+    after = max(after, pruned.until - 1)
     updates = _updates(ledger, after)
     evaluations = [entry for entry in ledger.evaluations() if entry[0] > after]
     examples = {version: count for version, _, count, _ in evaluations}
     stored = {version: json.loads(text) for version, text, *_ in evaluations}
     metrics = with_own_models(ledger, stored)
-    total = ledger.count(
+    total = pruned.counted + ledger.count(
         "updates WHERE disposition = 'counted' AND turn > 0 AND version <= ?", after
     )
     rows = []

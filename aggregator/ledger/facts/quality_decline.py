@@ -77,7 +77,7 @@ def decline_of(ledger: LedgerReader) -> Decline | None:
     elif RISES.get(criterion.name):
         tolerated = ACCURACY_DROP
     else:
-        at_first = criterion.value_in(_measured(ledger, 0))
+        at_first = criterion.value_in(_measured(ledger, ledger.compared_from))
         progress = 0.0 if at_first is None else criterion.score(at_best - at_first)
         tolerated = max(LOSS_RISE * abs(at_best), PROGRESS_LOST * progress)
     if criterion.score(at_best - at_last) <= tolerated:

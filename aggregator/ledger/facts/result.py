@@ -101,7 +101,7 @@ def lost_best(ledger: LedgerReader) -> int | None:
     for version, text, file in ledger.query(
         "SELECT version, metrics, file FROM evaluations JOIN versions USING (version)"
         " WHERE version > ?",
-        incomparable,
+        max(incomparable, ledger.compared_from - 1),
     ):
         score = score_of(json.loads(text), best_by)
         is_better = score is not None and most is not None and score > most

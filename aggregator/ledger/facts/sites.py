@@ -15,6 +15,12 @@ from fluffle.aggregator.ledger.facts.underperforming_sites import describe_outli
 from fluffle.aggregator.ledger.reader import LedgerReader
 from fluffle.aggregator.ledger.site_results import SiteResult
 
+_IN_USE = """
+SELECT client, base_version, json_extract(facts, '$.version_in_use')
+FROM updates JOIN optional_facts USING (update_id) WHERE json_valid(facts)
+AND updates.rowid IN (SELECT MAX(rowid) FROM updates GROUP BY client)
+"""
+
 
 @dataclass
 class Site:
@@ -42,6 +48,8 @@ class Site:
     far: str = ""
     #: Whether the site has withdrawn. Its metrics are then in no mean.
     withdrawn: bool = False
+    #: The older version that the site still uses, because ``version`` is clearly worse there.
+    keeps: int | None = None
 
     @property
     def label(self) -> str:
@@ -59,6 +67,7 @@ def sites(ledger: LedgerReader) -> list[Site]:
     found = {name: Site(name) for name in listed if name not in validators}
     if not found:
         return []
+    pruned = ledger.pruned.updates
     for name, counted, others, base, made_at in ledger.query(
         "SELECT u.client, SUM(u.disposition = 'counted'), SUM(u.disposition != 'counted'),"
         " MAX(u.base_version), MAX(v.made_at)"
@@ -66,7 +75,7 @@ def sites(ledger: LedgerReader) -> list[Site]:
         " WHERE u.client GLOB '*[^0-9]*' GROUP BY 1"
     ):
         if (site := found.get(name)) is not None:
-            site.counted = counted
+            site.counted = counted + pruned.get(name, 0)
             site.others = others
             site.version = base
             _update_last_seen(site, made_at)
@@ -84,6 +93,9 @@ def sites(ledger: LedgerReader) -> list[Site]:
             site.rejected += int(times)
             site.reasons[reason] = int(times)
             _update_last_seen(site, at)
+    for name, base, in_use in ledger.query(_IN_USE) if ledger.has_optional_facts() else ():
+        if name in found and in_use is not None and in_use < base:
+            found[name].keeps = in_use
     for name in ledger.withdrawn():
         found[name].withdrawn = True
     if ledger.has_site_results():

@@ -176,16 +176,22 @@ def _print_run(console: Console, run: dict[str, Any]) -> None:
     from fluffle.monitor.machine_table import machine_warnings, print_machines
     from fluffle.monitor.participation_warnings import failed_client_rows, small_version_rows
     from fluffle.monitor.stall_diagnosis import rejected_text, why_rejected
-    from fluffle.monitor.terminal_display import print_in_two_columns, privacy_rows, status_text
+    from fluffle.monitor.terminal_display import (
+        print_in_two_columns,
+        privacy_rows,
+        status_text,
+        version_text,
+    )
     from fluffle.schemas.metrics.criterion import metric_text
     from fluffle.tabular.table import PrintedTable
     from fluffle.tabular.terminal import as_rich_table
 
     rejected = rejected_text(run["updates_rejected"])
+    version = version_text(run["versions"], run["of_versions"])
     lines = [
         ("run", f"{run['run_id']}: {status_text(run)}"),
         ("waits", run["waits"] or None),
-        ("version", f"{run['versions']} of {run['of_versions']}, made {_ago(run['made_at'])}"),
+        ("version", f"{version}, made {_ago(run['made_at'])}"),
         ("updates", f"{run['updates_counted']} counted, {rejected}"),
         *small_version_rows(run),
         *run["transfers"].items(),
@@ -213,6 +219,10 @@ def _print_run(console: Console, run: dict[str, Any]) -> None:
         for site in run["sites"]:
             if why := why_rejected(site["counted"], site["reasons"]):
                 console.print(Text(f"{site['name']}: {why}", "yellow"))
+            if site["keeps"] is not None:
+                worse = f"version {site['version']} is clearly worse on its recent rows"
+                keeps = f"{site['name']} still uses version {site['keeps']}, because {worse}."
+                console.print(Text(keeps, "yellow"))
 
 
 def _print_site_metrics(console: Console, sites: list[dict[str, Any]]) -> None:
@@ -230,7 +240,7 @@ def _print_site_metrics(console: Console, sites: list[dict[str, Any]]) -> None:
 
 
 def _print_broker(console: Console, broker: dict[str, Any]) -> None:
-    from fluffle.monitor.terminal_display import print_in_two_columns
+    from fluffle.monitor.terminal_display import print_in_two_columns, version_text
 
     newest = broker["newest"]
     hidden = any(one.startswith("the newest model") for one in broker["unseen"])
@@ -244,7 +254,7 @@ def _print_broker(console: Console, broker: dict[str, Any]) -> None:
     if live:
         state.append(("run", f"{live['run_id']}: {live['status']}"))
         state += [("waits", live["waits"])] if live["waits"] else []
-        where = f"{live['version']} of {live['of_versions']}"
+        where = version_text(live["version"], live["of_versions"])
         state.append(("version", f"{where}, reported {_ago(live['at'])} by host {live['host']}"))
         state += live["transfers"].items()
         state.append(("slow link", live["slow_link"] or None))

@@ -175,6 +175,8 @@ def _coordinator_metrics(service: AggregatorService | None) -> Iterator[core.Met
     yield _gauge("aggregator_leads", "1 while this aggregator leads, 0 on standby.", int(leads))
     if coordinator is None:
         return
+    text = "1 while an endless run rests, because no site has new data."
+    yield _gauge("run_rests", text, int(coordinator.rest.since is not None))
     experiment = coordinator.experiment
     turns = len(coordinator.turns.open)
     if experiment.task.clients:  # sites have no turns, so "0 of 0" would be misleading

@@ -33,7 +33,7 @@ from fluffle.monitor.throughput import ThroughputMeter, ends_by_time, expected_e
 from fluffle.schemas.messages import VALIDATION
 from fluffle.schemas.metrics.client_spread import CLIENT, GLOBAL, OF_SITES, PERSONAL
 from fluffle.schemas.metrics.criterion import criterion_of, metric_text
-from fluffle.schemas.settings import ExperimentTable
+from fluffle.schemas.settings import ENDLESS, ExperimentTable
 
 if TYPE_CHECKING:
     from fluffle.aggregator.service import AggregatorService
@@ -216,7 +216,12 @@ def progress_rows(table: ExperimentTable, version: int, elapsed_s: float) -> lis
     if table.max_minutes and ends_by_time(table, version, elapsed_s):
         passed = f"{_duration(elapsed_s)} of {_duration(60 * table.max_minutes)}"
         return [("version", str(version)), ("run's time", passed)]
-    return [("version", f"{version} of {table.versions}")]
+    return [("version", version_text(version, table.versions))]
+
+
+def version_text(version: int, of_versions: int) -> str:
+    """Returns how many versions a run has, and how many it will have."""
+    return f"{version} of {'an endless run' if of_versions == ENDLESS else of_versions}"
 
 
 def print_summary(

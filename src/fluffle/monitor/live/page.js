@@ -127,12 +127,15 @@ function health(run) {
   at('main').classList.toggle('silent', Boolean(run.live) && !beats(run));
 }
 
+const ofVersions = (limit, between) => limit < 2 ** 53 ? between + limit : '';
+
 function versionTile({version, of_versions, elapsed_s, of_minutes}) {
   const made = tile('version', count(Math.max(0, version)));
   if (of_minutes) {
     made.querySelector('small').append(progress('time', elapsed_s, 60 * of_minutes), `${span(elapsed_s)} of ${span(60 * of_minutes)}`);
     return made;
   }
+  if (!ofVersions(of_versions, '/')) return made;  // an endless run
   made.querySelector('b').append(element('i', ` of ${count(of_versions)}`));
   made.querySelector('small').append(progress('versions', Math.max(0, version), of_versions));
   return made;
@@ -336,7 +339,7 @@ function show() {
   if (run.machines) machines(run.machines);
   at('rejected-section').hidden = !whole || !(run.rejected.length || run.failed.length);
   at('name').textContent = run.label;
-  document.title = !whole && !run.live ? run.label : `${run.status === 'running' ? `${Math.max(0, run.version)}${run.of_minutes ? '' : `/${run.of_versions}`}` : run.status} · ${run.label}`;
+  document.title = !whole && !run.live ? run.label : `${run.status === 'running' ? `${Math.max(0, run.version)}${run.of_minutes ? '' : ofVersions(run.of_versions, '/')}` : run.status} · ${run.label}`;
   // A killed aggregator cannot record that it no longer runs.
   const status = run.status === 'running' && run.live && !beats(run) ? 'silent' : run.status;
   at('status').textContent = status;
@@ -388,7 +391,7 @@ function chooser() {
   if (list === document.activeElement) return;  // it may be open
   list.replaceChildren(...state.runs.map(one => {
     const made = element('option', !one.status ? one.label : `${one.label} · ${one.status === 'running'
-      ? `${Math.max(0, one.version)} of ${one.of_versions}` : one.status}`);
+      ? `${Math.max(0, one.version)}${ofVersions(one.of_versions, ' of ')}` : one.status}`);
     made.value = one.label;
     made.selected = state.run !== null && one.label === state.run.label;
     return made;

@@ -65,7 +65,7 @@ class ChosenVersion:
                 ledger.meta["run_id"],
                 ledger.experiment,
                 version,
-                ledger.hashes()[version],
+                ledger.hash_of(version),
                 metrics,
                 evaluation_set_name(worker),
                 frozenset(names.get(client, client) for client in ledger.counted_clients()),

@@ -1,0 +1,91 @@
+"""Decides when an endless run rests, and when it goes on.
+
+The run has learnt the present data when the sites' training loss no longer falls, although each
+site that is there has trained ``PATIENCE`` more times. The run then publishes its newest version,
+keeps the answers in the buffer, and makes no further version. So the sites are idle.
+
+It goes on when a site has new data, or is new itself. A client that names no edition of its data
+cannot say so while it is idle. With such a client, a rest lasts only ``LOOK_S``.
+"""
+
+from __future__ import annotations
+
+from math import fsum, inf
+
+from fluffle.aggregator.coordinator.effects import UpdateRecord
+from fluffle.aggregator.coordinator.roster import Roster
+from fluffle.aggregator.coordinator.timers import Timers
+
+PATIENCE = 5
+#: The same if no site reports its loss.
+PATIENCE_WITHOUT_LOSS = 30
+#: The loss falls if it is this part below its lowest value.
+LEAST_GAIN = 0.001
+LOOK_S = 900.0
+
+
+class Rest:
+    """Follows the progress since the last change of the data. A restart ends a rest."""
+
+    def __init__(self, is_allowed: bool, roster: Roster, timers: Timers) -> None:
+        self._is_allowed = is_allowed
+        self._roster = roster
+        self._timers = timers
+        #: When the present rest has begun; None while the run learns.
+        self.since: float | None = None
+        #: For each site that has counted: whether it tells of new data, and its trainings since the
+        #: loss has last fallen.
+        self._tells: dict[str, bool] = {}
+        self._in_vain: dict[str, int] = {}
+        #: Each site's loss times its examples, since the last change.
+        self._losses: dict[str, float] = {}
+        self._lowest = inf
+
+    @property
+    def until(self) -> float:
+        """The time at which the present rest ends by itself."""
+        return inf if self.since is None or all(self._tells.values()) else self.since + LOOK_S
+
+    def goes_on(self, now: float) -> bool:
+        """Returns whether the run rests now."""
+        if now >= self.until:
+            self.end(now)
+        return self.since is not None
+
+    def end(self, now: float) -> None:
+        """Learn again, because some data are new."""
+        if self.since is not None:
+            self._timers.restart_deadline(now)
+        self.since = None
+        self._losses.clear()
+        self._in_vain = dict.fromkeys(self._in_vain, 0)
+
+    def count(self, update: UpdateRecord, has_new_data: bool, now: float) -> None:
+        """Note a site's update that counts."""
+        if not self._is_allowed:
+            return
+        site = update.client
+        if has_new_data or site not in self._tells:
+            self.end(now)
+        self._tells[site] = update.data_edition is not None
+        self._in_vain.setdefault(site, 0)
+        if (loss := update.metrics.get("loss")) is not None:
+            if site not in self._losses:
+                self._lowest = inf  # the sum gets a further term
+            self._losses[site] = loss * update.examples
+
+    def note_training(self, site: str) -> None:
+        """Note an answer, even an unusable one. A broken site must not keep the run awake."""
+        if site in self._in_vain:
+            self._in_vain[site] += 1
+
+    def begin_if_learnt(self, now: float) -> None:
+        """Decide about the version that is published now."""
+        total = fsum(self._losses.values())
+        if self._losses and total + LEAST_GAIN * abs(total) < self._lowest:
+            self._lowest = total
+            self._in_vain = dict.fromkeys(self._in_vain, 0)
+        present = self._roster.among_any("asked", "working", "paused")
+        fewest = min((times for site, times in self._in_vain.items() if site in present), default=0)
+        if fewest >= (PATIENCE if self._losses else PATIENCE_WITHOUT_LOSS):
+            self.since = now

@@ -1,0 +1,157 @@
+"""An endless run rests without new data, and its folder stops growing."""
+
+from __future__ import annotations
+
+import sqlite3
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import pytest
+from pydantic import ValidationError
+
+from fluffle.aggregator.coordinator.rest import LOOK_S
+from fluffle.aggregator.ledger import pruning
+from fluffle.aggregator.ledger.facts.history import history
+from fluffle.aggregator.ledger.facts.sites import first_versions
+from fluffle.aggregator.ledger.rollback import kept_versions
+from fluffle.aggregator.ledger.summary import summarise
+from fluffle.aggregator.ledger.view import read_run_facts
+from fluffle.aggregator.verify import verify
+from fluffle.commands.status import folder_status
+from fluffle.schemas import Experiment
+from tests.aggregator.growing_sites import SLOPES, GrowingSites
+
+DAY_S = 86_400.0
+SITES = {"task": {"clients": 0}, "participation": {"residents": ["north", "south"]}}
+
+
+def test_the_key_is_stored_as_it_was_written() -> None:
+    text = Experiment(experiment={"versions": "endless"}, **SITES).model_dump_json()
+    assert '"versions":"endless"' in text
+    assert Experiment.stored(text).experiment.is_endless
+
+
+@pytest.mark.parametrize(
+    ("tables", "said"),
+    [
+        ({}, "only the data of sites can change"),
+        (SITES | {"privacy": {"clip_norm": 1.0, "noise_multiplier": 1.0}}, "budget needs an end"),
+        (SITES | {"aggregation": {"keep_updates": True}}, "would fill the disk"),
+    ],
+)
+def test_what_cannot_go_on_for_ever_is_refused(tables: dict[str, Any], said: str) -> None:
+    with pytest.raises(ValidationError, match=said):
+        Experiment(experiment={"versions": "endless"}, **tables)
+
+
+@pytest.mark.parametrize(
+    "tables",
+    [
+        {},
+        {"mode": "cohort", "aggregation": {"strategy": "fedavg"}},
+        {"aggregation": {"strategy": "fedasync"}},
+        {"aggregation": {"strategy": "fedbuff", "quorum": 2, "on_deadline": "abort"}},
+    ],
+)
+def test_the_run_rests_until_a_site_has_new_data(tmp_path: Path, tables: dict[str, Any]) -> None:
+    run = GrowingSites(tmp_path, 3, noise=0.3, **tables)
+    for slopes in (-SLOPES, SLOPES):
+        run.learn()
+        assert run.rests
+        assert run.excess() < 1.2
+        version = run.coordinator.version
+        run.wait(30 * DAY_S)
+        assert not run.round()
+        assert run.coordinator.version == version
+        for name in run.shops:
+            run.append(name, 5000, slopes)
+            assert not run.rests
+    assert verify(run.ledger()) == []
+
+
+def test_the_status_says_that_the_run_rests(tmp_path: Path) -> None:
+    run = GrowingSites(tmp_path, 2)
+    run.shops["shop-1"].fault = lambda fields: fields.update(version_in_use=0)
+    run.learn()
+    run.wait(DAY_S)
+    for name in run.shops:
+        run.tell(name, "joined")
+    while "The run rests" not in (status := folder_status(tmp_path))["waits"]:
+        assert run.rests
+        run.settle()  # the leader writes its state once in a real second
+    assert [site["keeps"] for site in status["sites"]] == [None, 0]
+
+
+def test_clients_that_cannot_tell_of_new_data_are_asked_again(tmp_path: Path) -> None:
+    run = GrowingSites(tmp_path, 2, tells=False)
+    run.learn()
+    run.append("shop-0", 200, 1.1 * SLOPES, replace=True)
+    assert run.rests
+    run.wait(LOOK_S)
+    run.learn()
+    assert run.rests
+    assert run.excess() < 1.2
+
+
+@pytest.mark.parametrize("trouble", ["broken", "gone"])
+def test_one_site_cannot_keep_the_run_awake(tmp_path: Path, trouble: str) -> None:
+    run = GrowingSites(tmp_path, 4)
+    run.learn(3)
+    if trouble == "gone":
+        del run.shops["shop-0"]
+    else:
+        run.shops["shop-0"].fault = lambda fields: fields.update(delta=1e9 * SLOPES)
+    for _ in range(80):
+        run.round()
+        run.wait(30)
+    assert run.rests
+
+
+def _live(folder: Path, hours: int) -> tuple[GrowingSites, list[int]]:
+    """Returns a run with hourly data and restarts, and its number of rows after each hour."""
+    run = GrowingSites(folder, 4, noise=0.3)
+    run.shares = True
+    run.learn()
+    del run.shops["shop-3"]
+    run.tell("shop-3", "left")
+    run.shops["shop-2"].fault = lambda fields: fields.update(delta=1e9 * SLOPES)
+    rows = []
+    for hour in range(hours):
+        run.wait(3600)
+        run.append("shop-0", 10)
+        if hour % 7 == 3:
+            run.restart()
+            run.tell("shop-3", "left")
+        run.learn()
+        with closing(run.ledger()) as ledger:
+            tables = ledger.query("SELECT name FROM sqlite_master WHERE type = 'table'")
+            rows.append(sum(ledger.count(name) for (name,) in tables))
+    run.service.pause()
+    return run, rows
+
+
+def test_pruning_bounds_the_ledger_and_changes_no_result(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    whole, all_rows = _live(tmp_path / "whole", 20)
+    monkeypatch.setattr(pruning, "KEPT", 30)
+    pruned, rows = _live(tmp_path / "pruned", 20)
+    assert rows[-1] - rows[9] < (all_rows[-1] - all_rows[9]) / 10
+    one, other = pruned.ledger(), whole.ledger()
+    assert verify(one) == []
+    totals = ("versions", "updates_counted", "updates_rejected", "bytes_up", "weights_sha256")
+    assert [summarise(one)[key] for key in totals] == [summarise(other)[key] for key in totals]
+    for read in (
+        kept_versions,
+        first_versions,
+        lambda ledger: (ledger.best()[0], ledger.client_states(), ledger.load().residents),
+        lambda ledger: ledger.load().updates,
+        lambda ledger: [(s.counted, s.version, s.metrics) for s in read_run_facts(ledger).sites],
+        lambda ledger: [(row["version"], row["updates_total"]) for row in history(ledger)[-30:]],
+    ):
+        assert read(one) == read(other)
+
+    with closing(sqlite3.connect(pruned.folder / "ledger.sqlite")) as db, db:
+        db.execute("DELETE FROM versions WHERE version = ?", (one.pruned.until,))
+    assert "is missing" in verify(one)[0]
