@@ -16,7 +16,13 @@ from fluffle.broker import Envelope
 from fluffle.schemas import GlobalModel, Tensors, UserError
 from fluffle.schemas.codec import MAX_TENSORS
 from fluffle.schemas.tensors import model_groups
-from fluffle.schemas.wire.headers import BEST_FOLLOWS, BEST_IS_RESULT, BEST_TENSORS, BEST_VERSION
+from fluffle.schemas.wire.headers import (
+    BEST_FOLLOWS,
+    BEST_IS_RESULT,
+    BEST_TENSORS,
+    BEST_VERSION,
+    FAILED,
+)
 
 _log = logging.getLogger(__name__)
 
@@ -36,6 +42,7 @@ def publish_best(
     if not isinstance(model, GlobalModel):
         return
     others = {name: one for name, one in last.headers.items() if name != BEST_IS_RESULT}
+    others |= {FAILED: 1} if status == "failed" else {}
     if (best := ledger.best()) is None:
         if BEST_FOLLOWS in last.headers:  # the sites wait
             again = model.model_copy(update={"attempt": model.attempt + 1})

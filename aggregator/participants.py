@@ -39,6 +39,7 @@ from fluffle.schemas.wire.field_types import is_site
 from fluffle.schemas.wire.headers import (
     CRASHED,
     EXAMPLES,
+    FAILED,
     MAX_STALENESS,
     MEMORY,
     NEXT_SIGN,
@@ -303,6 +304,7 @@ class Participants(Observer):
             headers |= answered_header(sites, {s for s in sites if newest.get(s) == model.version})
             if model.final:
                 headers |= headers_of_last(self._ledger)
+                headers |= {FAILED: 1} if self._coordinator.has_failed else {}
         if headers:
             envelope = replace(envelope, headers={**envelope.headers, **headers})
         self._last_model = envelope if sites and model.final else None

@@ -40,7 +40,7 @@ tests:
       - {eval_time: 30m, alertname: FluffleNobodyLeads}
       - {eval_time: 30m, alertname: FluffleSiteIsSilent}
 
-  - name: one run stands still while it is led, one moves, one is over
+  - name: one run stands still while it is led, one moves, one is over, one rests
     interval: 1m
     input_series:
       - {series: 'fluffle_run_info{instance="a:1", federation="lab", run_id="still"}', values: 1x120}
@@ -52,6 +52,10 @@ tests:
       - {series: 'fluffle_run_info{instance="c:1", federation="lab", run_id="over"}', values: 1x120}
       - {series: 'fluffle_global_version{instance="c:1"}', values: 9x120}
       - {series: 'fluffle_aggregator_leads{instance="c:1"}', values: 0x120}
+      - {series: 'fluffle_run_info{instance="d:1", federation="lab", run_id="rests"}', values: 1x120}
+      - {series: 'fluffle_global_version{instance="d:1"}', values: 7x120}
+      - {series: 'fluffle_aggregator_leads{instance="d:1"}', values: 1x120}
+      - {series: 'fluffle_run_rests{instance="d:1"}', values: 1x120}
     alert_rule_test:
       - {eval_time: 30m, alertname: FluffleRunStandsStill} # its aggregator started half an hour ago
       - eval_time: 110m

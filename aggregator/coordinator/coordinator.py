@@ -253,6 +253,11 @@ class Coordinator:
         """What the next version waits for. None if the run makes no version now."""
         return self._scheduler.wait
 
+    @property
+    def has_failed(self) -> bool:
+        """Whether the run ends with a failure."""
+        return self._end.has_failed
+
     def elapsed_s(self, now: float) -> float:
         """Returns the run's duration so far in seconds, including earlier starts."""
         return self._timers.elapsed_s(now)

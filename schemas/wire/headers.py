@@ -25,6 +25,8 @@ BEST_VERSION = "best_version"
 BEST_TENSORS = f"{BEST_VERSION}/"
 #: The run's result is its best version, and not its last one.
 BEST_IS_RESULT = "best_is_result"
+#: With the last version: the run has failed.
+FAILED = "failed"
 #: The leader keeps the states of pooled clients (``client_states.StateOffer``).
 STATE_OFFER = "state_offer"
 #: The parts of ``WorkerNews``. ``RESTING`` has its backoffs.

@@ -35,17 +35,19 @@ NOT_SAVED = {
     "EvaluationSchedule": "_ended",
     "Leader": """call_at outcome presence _ahead _ask_again_at _asked _clock _experiment
         _fetched_bytes _for_turns _hold_at_most _releases _observers _participants _port
-        _traces _states _client_names""",
+        _traces _states _client_names _replies""",
     "Intake": "_asked _deliveries _knows_model _largest _normal _port _resumes _senders",
     "Ledger": """durable epoch folder store _beside _cache _closed _db _entered _every_updates
-        _has_rejected _has_user_strategy _new_states _older _on_locked _rejections _replica""",
+        _has_rejected _has_user_strategy _new_states _older _on_locked _rejections _replica
+        _is_endless""",
     "Archive": "_durable _epoch _file _folder _segments _size",
-    "Coordinator": "experiment run plan plugins liveness roster",
-    "RunState": "experiment strategy stamp plan is_masked",
+    "Coordinator": "experiment run plan plugins liveness roster rest",
+    "RunState": "experiment strategy stamp plan is_masked rest",
     "ModelPublisher": "",
     "Attempts": "",
     "PartialCheckpoints": "one_per_client",
-    "EvaluationHandler": "site_means _strategy_listens",
+    # The data of a simulation never change.
+    "EvaluationHandler": "site_means _strategy_listens _compared_from _evaluated",
     "RunEnd": "_is_shortened",
     "InitialVersion": "_failed_workers",
     # A simulation has no workers.
@@ -70,7 +72,7 @@ NOT_SAVED = {
     "Selector": "_absent _admits_all _arrival _clients _duration _seed selection",
     "UpdateAdmission": """rules _any_extras _widens _takes_submodels _measures
         _rejects_long _compares_in_buffer
-        _too_long""",
+        _too_long changes _drift""",
     "OutlierDetector": "_table _sends _medians _scales",
     "StragglerWait": "_allowance _experiment",
     "EarlyStopping": "_table",

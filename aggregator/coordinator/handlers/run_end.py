@@ -30,6 +30,11 @@ class RunEnd:
         self._is_shortened = is_shortened
         self._reason: StopReason = ("", "")
 
+    @property
+    def has_failed(self) -> bool:
+        """Whether the run ends with a failure."""
+        return self._reason[0] == "failed"
+
     def finish(self, status: str, detail: str, now: float) -> Iterator[Effect]:
         """End all turns. If the run has a model, wait for its final results."""
         run = self._run

@@ -123,3 +123,18 @@ def test_an_evaluators_best_is_one_of_the_present_data(tmp_path: Path, changed: 
     best = run.ledger().best()
     assert best is not None
     assert best[0] == (1 if changed == "nothing" else 3)
+
+
+@pytest.mark.parametrize("is_broken", [False, True])
+def test_the_last_model_says_whether_the_run_has_failed(tmp_path: Path, is_broken: bool) -> None:
+    run = GrowingSites(tmp_path, 1, experiment={"versions": 9})
+    run.learn(3)
+    if is_broken:
+        run.shops["shop-0"].fault = lambda fields: fields.update(delta=1e12 * SLOPES)
+    for _ in range(20):
+        run.learn(1)
+        run.wait(600)
+    last = run.port.latest_model()
+    assert last is not None
+    assert run.service.outcome == ("failed" if is_broken else "finished")
+    assert ("failed" in last.headers) == is_broken
