@@ -230,13 +230,13 @@ def _numbers(cells: NDArray[Any], column: ColumnEncoding) -> NDArray[np.float64]
 
 
 def _places(
-    cells: NDArray[np.floating], words: tuple[str, ...], column: ColumnEncoding
+    cells: NDArray[Any], words: tuple[str, ...], column: ColumnEncoding
 ) -> NDArray[np.intp]:
     """Returns the place of each cell's category, or -1."""
     categories = column.categories or ()
     of_gap = categories.index(column.fill) if isinstance(column.fill, str) else None
     places = [*category_indices(words, categories), of_gap]
-    codes = np.nan_to_num(cells, nan=len(words)).astype(np.intp)
+    codes: NDArray[np.intp] = np.nan_to_num(cells, nan=len(words)).astype(np.intp)
     return np.array([-1 if place is None else place for place in places], np.intp)[codes]
 
 

@@ -54,10 +54,12 @@ class KerasEngine(Engine):
         with users_code(load_task(plan)):
             return keras_model(plan, weights, state)
 
-    def predict(self, model: keras.Model, task: Task | None, x: NDArray[np.float32]) -> Any:
+    def predict(self, model: keras.Model, task: Task | None, x: NDArray[Any]) -> Any:
         import keras
 
         inputs = x if task is None else task.preprocess(keras.ops.convert_to_tensor(x))
+        if x.dtype == "float64":  # ``predict`` would round long codes to float32
+            return model.predict_on_batch(inputs)
         return model.predict(inputs, verbose=0)
 
     def save(self, model: keras.Model, plan: Plan, path: Path) -> None:

@@ -100,7 +100,7 @@ def test_the_remedy_for_codes_leaves_exactly_the_measurements(name, codes):
     assert data.x[:, 1].mean() == pytest.approx(column[24:].mean(), rel=1e-5)
 
 
-@pytest.mark.parametrize("source", ["files", "script"])
+@pytest.mark.parametrize("source", ["files", pytest.param("script", marks=pytest.mark.tensorflow)])
 @pytest.mark.parametrize("case", [*NUMBERED, "codes", "no heading"])
 def test_files_and_frames_are_judged_alike(case, source, tmp_path, said):
     weights = MEASURED["weight"](np.random.default_rng(1))
