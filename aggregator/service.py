@@ -6,6 +6,7 @@ import logging
 import threading
 import time
 from collections.abc import Callable, Collection, Sequence
+from contextlib import ExitStack
 from dataclasses import replace
 
 from fluffle.aggregator.coordinator.client_selector import Arrival, Selector
@@ -17,6 +18,7 @@ from fluffle.aggregator.ledger.disk import explain_write_errors
 from fluffle.aggregator.ledger.experiment_and_environment import write_record
 from fluffle.aggregator.ledger.facts.epsilon import INITIAL_CAVEAT, noise_of
 from fluffle.aggregator.ledger.facts.totals import Traffic
+from fluffle.aggregator.ledger.folder_lock import leading
 from fluffle.aggregator.ledger.provenance import stages_of, write_provenance
 from fluffle.aggregator.ledger.rollback import first_weights
 from fluffle.aggregator.ledger.rollback_versions import max_older_versions
@@ -93,6 +95,7 @@ class AggregatorService:
         found = read_run_meta(run.folder)
         self._found = found.get("epoch"), found.get("status")
         self._leader: Leader | None = None
+        self._folder_lock = ExitStack()
         #: If the run had ended before this aggregator could lead it: how the run ended.
         self._ended: str | None = None
 
@@ -222,9 +225,10 @@ class AggregatorService:
 
     def close(self) -> None:
         """Close the ledger."""
-        if self._leader is not None:
-            self._leader.leave()
-        self._ledger.close()
+        with self._folder_lock:
+            if self._leader is not None:
+                self._leader.leave()
+            self._ledger.close()
 
     # ---- start
 
@@ -264,6 +268,8 @@ class AggregatorService:
         if (experiment.privacy or experiment.dp_sgd) and self._run.initial is not None:
             _log.warning(f"privacy: {INITIAL_CAVEAT}")
         newest = self._port.latest_model()
+        if ledger.durable:  # a simulation is no service, and its caller locks the folder
+            self._lock_folder(newest)
         if self._waited and newest is not None:
             self._check_led(newest.model())
         run_id = self._run.new_run_id()
@@ -289,6 +295,28 @@ class AggregatorService:
             write_record(self.folder, experiment, self._run.data)
         if not restored:
             self._leader.start(initial)
+
+    def _lock_folder(self, newest: Envelope | None) -> None:
+        """Raises: UserError if a leader of another federation or broker works in this folder."""
+        with explain_write_errors(self.folder):
+            is_alone = self._folder_lock.enter_context(leading(self.folder))
+        if not (is_alone or self._succeeds_leader(newest)):
+            raise UserError(
+                f"{self.folder} is in use by another aggregator, which does not lead this "
+                "federation on this broker. Stop it first, or choose another --out. A standby "
+                "needs the leader's --broker and --federation."
+            )
+
+    def _succeeds_leader(self, newest: Envelope | None) -> bool:
+        """Returns whether the folder's leader has lost the lead that this aggregator has now. One
+        broker can have many addresses, so only its newest model shows this.
+        """
+        meta = self._ledger.meta
+        stamp = RunStamp.of(newest.headers) if newest else None
+        if stamp is not None and stamp.run_id == meta.get("run_id"):
+            return self._waited or stamp.epoch >= int(meta["epoch"])
+        # The broker may have lost the model, or the leader may have had none to publish.
+        return self._waited and (stamp is None or self._ledger.latest_version() < 0)
 
     def _check_led(self, newest: GlobalModel | None) -> None:
         """Check that this aggregator, which has waited for the lead, may continue. If the previous
