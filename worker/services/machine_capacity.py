@@ -23,8 +23,9 @@ LARGE_BYTES = 10 * MB
 #: The memory that is left for a broker and an aggregator, in bytes and in further models.
 _CENTRE_BYTES = 500 * MB
 _CENTRE_MODELS = 10
-#: A worker that has not renewed its claim for so many seconds is paused, and uses no core.
-PAUSED_S = 60.0
+#: A worker that has not renewed its claim for so many seconds is paused. It uses no core, and
+#: nobody waits for its measurement.
+PAUSED_S = 30.0
 
 
 class Claim(BaseModel):
@@ -68,6 +69,7 @@ def shortage(
 
     model_bytes: None if no model has arrived yet.
     """
+    others = [other for other in others if other.is_measured or _is_awake(other, own.at)]
     if all(other.gpu != own.gpu for other in others):
         return None
     measured = [other for other in others if other.is_measured]
@@ -87,8 +89,12 @@ def shortage(
     return None
 
 
+def _is_awake(claim: Claim, now: float) -> bool:
+    return now - claim.at < PAUSED_S
+
+
 def _are_cores_taken(own: Claim, others: Sequence[Claim]) -> bool:
-    awake = [other for other in others if own.at - other.at < PAUSED_S]
+    awake = [other for other in others if _is_awake(other, own.at)]
     slots = sum(other.working_slots for other in awake if other.cores == own.cores)
     return slots >= len(own.cores) and any(other.is_cpu_bound for other in others)
 

@@ -8,7 +8,7 @@ import pytest
 
 from fluffle.base.memory import MemoryLimit
 from fluffle.base.sizes import GB, MB
-from fluffle.worker.services.machine_capacity import UNMEASURED, Claim, shortage
+from fluffle.worker.services.machine_capacity import PAUSED_S, UNMEASURED, Claim, shortage
 
 ROOMY = [MemoryLimit("machine", 1000 * GB, 1000 * GB)]
 
@@ -65,3 +65,19 @@ def test_a_containers_own_limit_is_not_shared():
 )
 def test_only_workers_that_compute_a_large_model_take_a_core(others, size, has_room):
     assert (shortage(claim(), [claim(**others)] * 2, ROOMY, size) is None) == has_room
+
+
+@pytest.mark.parametrize("needs", [0, GB, 50 * GB])
+@pytest.mark.parametrize("size", [None, MB, 45 * MB])
+def test_nobody_waits_for_the_measurement_of_a_frozen_worker(needs, size):
+    small = [MemoryLimit("machine", 8 * GB, 7 * GB)]
+    frozen = claim(needs=needs, is_measured=False, at=-PAUSED_S)
+    assert shortage(claim(), [frozen] * 2, small, size) is None
+    # The worker that has replaced them is awaited as any first one
+    loading = claim(needs=0, is_measured=False)
+    assert shortage(claim(), [frozen, loading], small, size) is UNMEASURED
+
+
+def test_a_frozen_worker_keeps_the_memory_that_it_is_known_to_need():
+    frozen = claim(needs=5 * GB, used=4 * GB, at=-PAUSED_S)
+    assert shortage(claim(), [frozen], [MemoryLimit("machine", 8 * GB, 4 * GB)], MB).is_certain
