@@ -1,9 +1,14 @@
-"""The memory limits of containers, services and jobs, in both versions of control groups."""
+"""The memory limits of containers, services and jobs, in both versions of control groups, and
+the memory that a process uses.
+"""
+
+import subprocess
+import sys
 
 import psutil
 import pytest
 
-from fluffle.base.memory import memory
+from fluffle.base.memory import memory, memory_limits
 
 MB = 10**6
 V1 = ("memory.limit_in_bytes", "memory.usage_in_bytes")
@@ -61,3 +66,36 @@ def test_without_a_limit_the_machine_counts(tmp_path):
     assert memory(tmp_path)[0] == psutil.virtual_memory().total
     root = machine(tmp_path, "4:memory:/\n", V1, {"memory": NO_LIMIT_V1})
     assert memory(root)[0] == psutil.virtual_memory().total
+
+
+def test_containers_that_see_the_hosts_groups_share_the_limit_around_them(tmp_path):
+    limits = {"all": 512 * MB, "all/one": "max", "all/two": "max"}
+    root = machine(tmp_path, "0::/all/one\n", V2, limits)
+    _, shared = memory_limits(root)
+    (root / "proc/self/cgroup").write_text("0::/all/two\n")
+    assert memory_limits(root)[1:] == [shared]
+    assert (shared.total, shared.free) == (512 * MB, 412 * MB)
+
+
+FORKS = """
+import mmap, os, sys
+from fluffle.base.memory import MemoryMeter
+
+before = MemoryMeter().read()
+pages = mmap.mmap(-1, 10**8, getattr(mmap, sys.argv[1]))
+for start in range(0, len(pages), mmap.PAGESIZE):
+    pages[start] = 1
+end, alive = os.pipe()
+for _ in range(3):
+    if os.fork() == 0:
+        os.close(alive)
+        os._exit(len(os.read(end, 1)))
+print(MemoryMeter().read() - before)
+"""
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs Linux")
+@pytest.mark.parametrize("kind", ["MAP_PRIVATE", "MAP_SHARED"])
+def test_memory_that_a_process_shares_with_its_children_counts_once(kind):
+    measured = int(subprocess.check_output([sys.executable, "-c", FORKS, kind]))
+    assert measured == pytest.approx(100 * MB, rel=0.2)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ctypes
 import gc
+import re
 import resource
 import sys
 from contextlib import suppress
@@ -133,14 +134,23 @@ class MemoryMeter:
         used = 0
         for process in (this, *this.children(recursive=True)):
             with suppress(psutil.Error):
-                info = process.memory_info()
-                used += info.rss - getattr(info, "shared", 0)
+                used += _own_memory(process)
         # The system also knows a peak between two readings, but only the highest of all.
         is_new = peak_memory() > self._earlier_peak
         self._earlier_peak = peak_memory()
         freed = max(0, peak_memory() - this.memory_info().rss) if is_new else 0
         self.peak = max(self.peak, used + freed)
         return used
+
+
+def _own_memory(process: psutil.Process) -> int:
+    """Processes that share a page, as after a fork, each count their part of it."""
+    with suppress(OSError):  # the file is only on Linux, and has these lines since 5.3
+        rollup = Path(f"/proc/{process.pid}/smaps_rollup").read_text()
+        if sizes := re.findall(r"^Pss_(?:Anon|Shmem): +(\d+) kB", rollup, re.MULTILINE):
+            return 1024 * sum(map(int, sizes))
+    info = process.memory_info()
+    return int(info.rss - getattr(info, "shared", 0))
 
 
 def peak_memory() -> int:
