@@ -12,7 +12,7 @@ import math
 from functools import partial
 
 from fluffle.broker.rabbitmq.amqp.connection import Link
-from fluffle.broker.rabbitmq.amqp.consumer import Consumer, Receipt
+from fluffle.broker.rabbitmq.amqp.consumer import Consumer, Receipt, return_untouched
 from fluffle.broker.transport import Delivery
 
 
@@ -58,7 +58,7 @@ class TurnConsumer(Consumer):
     def _requeue(self, receipt: Receipt) -> None:
         self._release(receipt)
         if receipt.channel.is_open:
-            receipt.channel.basic_reject(receipt.tag, requeue=True)
+            return_untouched(receipt.channel, receipt.tag)
 
     def _begin_rest(self, seconds: float) -> None:
         self._rest = object()

@@ -5,7 +5,7 @@ import pytest
 from fluffle.broker.rabbitmq.amqp.consumer import Consumer
 from fluffle.broker.rabbitmq.broker import RabbitMQBroker
 from fluffle.broker.rabbitmq.turn_consumer import TurnConsumer
-from fluffle.broker.topology import Topology
+from fluffle.broker.topology import DELIVERY_LIMIT, Topology
 
 pytestmark = pytest.mark.rabbitmq
 
@@ -51,3 +51,20 @@ def test_a_message_for_a_cancelled_subscription_returns_to_the_broker(
         got = link.changed.wait_for(other.take, 20)
         assert paused.take() is None
     assert got.envelope.message_id == "a"
+
+
+def test_a_message_that_is_given_back_has_not_failed_if_the_broker_can_tell(
+    rabbitmq, federation, ports, update
+):
+    broker = RabbitMQBroker(rabbitmq.url, federation)
+    leader = ports.leader(broker)
+    link = leader._consuming
+    can_tell = tuple(map(int, link.server_version.split(".")[:2])) >= (4, 3)
+    leader.assign([update("a")], 600.0)
+    consumer = TurnConsumer(link, Topology(federation).assignments.name, 1)
+    link.attach(consumer.link_up)
+    for _ in range(2 * DELIVERY_LIMIT if can_tell else 2):
+        with link.changed:
+            got = link.changed.wait_for(consumer.take, 60)
+            assert got.envelope.message_id == "a"
+            consumer.give_back(got)

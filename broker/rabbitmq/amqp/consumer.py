@@ -43,6 +43,11 @@ class Receipt:
     offset: int | None
 
 
+def return_untouched(channel: Channel, tag: int) -> None:
+    """From RabbitMQ 4.3 on, only ``basic_reject`` counts towards the limit of deliveries."""
+    channel.basic_nack(tag, requeue=True)
+
+
 class Consumer(RobustChannel):
     """Receives the messages of one queue or stream, and subscribes again when the channel is
     lost. Hold the lock ``link.changed`` to use the received messages.
@@ -275,7 +280,7 @@ class Consumer(RobustChannel):
         if not self._is_current(method.consumer_tag):
             # The limits have no room for a message of a cancelled subscription. Before 1.5, pika
             # itself returns it.
-            channel.basic_reject(method.delivery_tag, requeue=True)
+            return_untouched(channel, method.delivery_tag)
             return
         offset = message_properties.stream_offset(properties)
         receipt = Receipt(channel, method.delivery_tag, method.consumer_tag, offset)
