@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import secrets
 import signal
+import subprocess
 import time
 from pathlib import Path
 
@@ -11,7 +12,9 @@ import psutil
 import pytest
 
 import fluffle as fl
-from tests.integration.processes import verified, wait_until
+from tests.integration.endings import refused
+from tests.integration.processes import Started, epoch, verified, wait_until
+from tests.left_out import Lack
 
 pytestmark = [pytest.mark.rabbitmq, pytest.mark.slow, pytest.mark.timeout(500)]
 
@@ -37,6 +40,8 @@ class Steps(fl.ArrayTask):
             time.sleep(0.05)
         if client == "2" and FAULT == "kills":
             os.kill(os.getpid(), 9)
+        if client == "2" and FAULT == "exits":
+            os._exit(137)
         if POISONED or (client == "2" and FAULT == "poisons"):
             POISONED.append(client)
             raise RuntimeError("CUDA error: device-side assert triggered")
@@ -125,3 +130,48 @@ def test_a_client_that_destroys_workers_is_named_and_the_run_goes_on(
     assert all(one["failures"] == one["own_failures"] for one in summary["machines"])
     assert cause in str(summary["failed_clients"])
     assert {line for line in trainings() if line.startswith("2")} == {"2 0"}
+
+
+def test_a_client_that_ends_whole_containers_is_named_and_the_run_goes_on(
+    start, broker, monkeypatch, tmp_path, request
+):
+    # As in a pod: the worker has the process id 1, and Linux kills all other processes with it.
+    container = ["unshare", "--map-root-user", "--pid", "--kill-child", "--mount-proc"]
+    if subprocess.run(["env", *container, "true"], capture_output=True).returncode:
+        pytest.skip(Lack.ROOT)
+    monkeypatch.setenv("FAULT", "exits")
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
+    leader = start(*LEAD, *broker)
+    for _ in range(8):
+        worker = Started(["worker", "--stay", *broker], tmp_path / "worker.log", container)
+        request.addfinalizer(worker.kill)
+        wait_until(lambda w=worker: w.process.poll() or leader.process.poll() is not None)
+        if leader.process.poll() is not None:
+            break
+    assert leader.process.poll() == 0, leader.output
+    summary = leader.summary()
+    assert (summary["versions"], summary["updates_counted"]) == (3, 9)
+    assert "was killed" in str(summary["failed_clients"])
+
+
+def test_only_an_aggregator_of_the_same_federation_replaces_a_living_leader(
+    start, broker, monkeypatch
+):
+    monkeypatch.setenv("FAULT", "waits")
+    other = [*broker[:-1], f"{broker[-1]}-other"]
+    leader = start(*LEAD, *broker)
+    start("worker", *broker)
+    wait_until(lambda: "2 1" in trainings(), leader)
+    for intruder in (start(*LEAD, *other), start("run", *LEAD[1:], "--clock=real", "--slots=1")):
+        assert "run is in use by another aggregator" in refused(intruder)
+    assert epoch(Path("run")) == 1
+    # When the leader has ended, the run can move
+    leader.kill()
+    leader.wait()
+    Path("go").touch()
+    leader = start(*LEAD, *other)
+    wait_until(lambda: epoch(Path("run")) == 2, leader)
+    # The old federation still has a model of this run
+    assert "run is in use by another aggregator" in refused(start(*LEAD, *broker))
+    start("worker", *other)
+    assert leader.wait() == 0, leader.output

@@ -3,6 +3,10 @@
 To the broker, a crash looks like a lost connection. So a small shell beside the worker reads which
 turns it trains. If the pipe ends during a turn, the shell starts ``broker.rabbitmq.last_events``. A
 machine or a container that is switched off takes the shell with it, and blames no turn.
+
+If the worker is the main process of its container, the shell dies with it. Such a worker also notes
+its turns in a file, and reports them when its container has started again. The file counts only for
+a worker of the same name, and only until the machine restarts.
 """
 
 from __future__ import annotations
@@ -16,6 +20,7 @@ import sys
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from pathlib import Path
 from typing import NoReturn
 
 from fluffle.base.errors import MayPass
@@ -24,10 +29,12 @@ from fluffle.base.signals import restart_command
 from fluffle.base.sizes import human_bytes
 from fluffle.schemas import Assignment
 from fluffle.schemas.wire.headers import CRASHED, MEMORY
+from fluffle.schemas.wire.worker_news import worker_key
+from fluffle.worker.services.standby import machine_folder
 
 _log = logging.getLogger(__name__)
 
-_SHELL = 'last=$(tail -n 1); [ -z "$last" ] || exec "$@" "$last"'
+_SHELL = 'last=$(tail -n 1); [ -z "$0" ] || rm -f "$0"; [ -z "$last" ] || exec "$@" "$last"'
 
 
 class CrashReporter:
@@ -46,12 +53,18 @@ class CrashReporter:
         self._shell: subprocess.Popen[bytes] | None = None
         sender = [sys.executable, "-P", "-m", "fluffle.broker.rabbitmq.last_events"]
         words = [*sender, federation, worker, json.dumps({CRASHED: 1, MEMORY: total})]
+        environment = os.environ | {"FLUFFLE_BROKER": url}
+        self._file = _turns_file(federation, worker)
+        with suppress(OSError):
+            if self._file and (last := self._file.read_text().strip()):
+                self._file.unlink()
+                subprocess.run([*words, last], env=environment)
         with suppress(OSError):  # an image may have no shell
             self._shell = subprocess.Popen(
-                ["/bin/sh", "-c", _SHELL, "sh", *words],
+                ["/bin/sh", "-c", _SHELL, self._file or "", *words],
                 stdin=subprocess.PIPE,
                 bufsize=0,
-                env=os.environ | {"FLUFFLE_BROKER": url},
+                env=environment,
             )
             assert self._shell.stdin is not None
             os.register_at_fork(after_in_child=self._shell.stdin.close)  # as for a DataLoader
@@ -89,6 +102,18 @@ class CrashReporter:
     def _write(self, turns: list[Assignment], reason: str) -> None:
         left = {"kind": "left", "reason": reason}
         events = [left | {"run": turn.run.model_dump(), "client": turn.client} for turn in turns]
+        line = f"{json.dumps(events) if events else ''}\n".encode()
+        if self._file is not None:
+            with suppress(OSError):
+                self._file.parent.mkdir(parents=True, exist_ok=True)
+                self._file.write_bytes(line)
         if self._shell is not None and self._shell.stdin is not None:
             with suppress(OSError):  # Ctrl-C has ended the shell
-                self._shell.stdin.write(f"{json.dumps(events) if events else ''}\n".encode())
+                self._shell.stdin.write(line)
+
+
+def _turns_file(federation: str, worker: str) -> Path | None:
+    """Returns None unless this process is the first of its container, or a child of its init."""
+    if 1 not in (os.getpid(), os.getppid()):
+        return None
+    return machine_folder() / f"{worker_key(f'{federation} {worker}')}.turns"

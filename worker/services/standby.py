@@ -197,14 +197,19 @@ class Standby:
         self._records.write(self._claim.model_dump())
 
 
-def machine_records() -> ProcessRecords:
-    """Returns a new record among those of this machine's workers."""
+def machine_folder() -> Path:
+    """Returns the folder for what holds until this machine restarts."""
     try:  # containers have their own host names, and machines may share a home folder
         machine = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
     except OSError:
         machine = socket.gethostname()
+    return state_folder() / "machines" / machine
+
+
+def machine_records() -> ProcessRecords:
+    """Returns a new record among those of this machine's workers."""
     return ProcessRecords(
-        state_folder() / "machines" / machine,
+        machine_folder(),
         _LOCK_S,
         lambda why: _log.debug(f"This worker assumes that it is the only one here, because {why}"),
     )
