@@ -65,6 +65,7 @@ nav:
       - Write a method: own-method.md
       - Engines and GPUs: engines.md
       - Run on RabbitMQ: rabbitmq.md
+      - Write a client: protocol.md
       - Your own:
           - Task: own-task.md
           - PyTorch: pytorch.md

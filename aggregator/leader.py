@@ -157,6 +157,7 @@ class Leader:
         elif initial is not None:
             check_initial(initial)
         self._states.start()
+        self.coordinator.liveness.without_reports.update(self._experiment.residents)
         self._participants.expect_workers()
         # These effects publish an existing model. The model's size limits the size of later
         # updates.
@@ -323,6 +324,8 @@ class Leader:
         if isinstance(event, StateRequest) and senders.may_speak_for(None, envelope.user_id):
             self._states.answer(event, envelope)
         if isinstance(event, Event) and event.run.run_id == self.coordinator.run.run_id:
+            if senders.may_speak_for(event.worker, envelope.user_id):
+                self.coordinator.liveness.without_reports.discard(event.worker)
             self._execute(self._participants.on_event(event, envelope), None)
 
     def _seen_in(self, message: FromWorker) -> Literal["ledger", "buffer"] | None:

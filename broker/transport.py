@@ -117,8 +117,9 @@ class Envelope:
 
     def body_with_client(self) -> Buffer:
         """Returns the body of an update, so that it can be decoded without ``user_id``."""
-        is_complete = self.user_id is None or unpack(self.body)[0].get("client") is not None
-        return self.body if is_complete else encode(self.message())
+        if self.user_id is None or all(map(unpack(self.body)[0].get, ("client", "worker"))):
+            return self.body
+        return encode(self.message())
 
     def pieces(self) -> Iterator[Buffer]:
         """Yields the encoded message in pieces, so that a long message is not in memory twice."""

@@ -35,7 +35,7 @@ from fluffle.base.sizes import MIB
 from fluffle.schemas import format_versions
 from fluffle.schemas.derived_fields import completed, whole
 from fluffle.schemas.errors import DecodeError
-from fluffle.schemas.messages import TYPES, GlobalModel, Message
+from fluffle.schemas.messages import TYPES, ClientUpdate, GlobalModel, Message
 from fluffle.schemas.plan import Plan
 from fluffle.schemas.tables.columns import columns_to_json
 from fluffle.schemas.tensors import DTYPES, NAME, Array, Tensors, dtype_name, raw_bytes
@@ -70,7 +70,8 @@ _FIXSTR = range(0xA0, 0xC0)
 #: But it refuses an unknown key, and shows the key's first 40 characters to its user.
 _RELEASE_KEY = "Fluffle "
 #: Tensors follow the head. The other fields travel in headers.
-_NOT_IN_HEAD = frozenset(("tensors", *EVALUATION_FIELDS, *OPTIONAL))
+_NOT_IN_HEAD = frozenset(("tensors", *EVALUATION_FIELDS))
+_NOT_IN_HEAD_OF_UPDATE = _NOT_IN_HEAD | set(OPTIONAL)
 
 #: The bytes of a message, in any kind of buffer.
 Buffer = bytes | memoryview
@@ -107,7 +108,8 @@ def encoded_size(message: Message) -> int:
 
 
 def _parts_of(message: Message) -> tuple[dict[str, Any], Tensors | None]:
-    fields = {k: v for k, v in message.__dict__.items() if v is not None and k not in _NOT_IN_HEAD}
+    others = _NOT_IN_HEAD_OF_UPDATE if isinstance(message, ClientUpdate) else _NOT_IN_HEAD
+    fields = {k: v for k, v in message.__dict__.items() if v is not None and k not in others}
     fields["run"] = message.run.__dict__
     if (plan := fields.get("plan")) is not None:
         fields["plan"] = plan_fields(plan)

@@ -6,7 +6,13 @@ from collections.abc import Mapping
 from typing import Any
 
 from fluffle.schemas import format_versions
-from fluffle.schemas.messages import ClientFailed, ClientUpdate, site_update_id
+from fluffle.schemas.messages import (
+    INITIALISE,
+    ClientFailed,
+    ClientUpdate,
+    assignment_id,
+    site_update_id,
+)
 
 
 def completed(head: Mapping[str, Any], sender: str | None) -> dict[str, Any]:
@@ -21,16 +27,18 @@ def completed(head: Mapping[str, Any], sender: str | None) -> dict[str, Any]:
         fields["run"] = run = {key: whole(value) for key, value in run.items()}
     if fields["type"] not in (ClientUpdate.type, ClientFailed.type):
         return fields
+    run_id = str(run.get("run_id")) if isinstance(run, dict) else ""
+    is_initial = fields.get("sends") == "initial"
     if sender is not None:
-        fields.setdefault("client", sender)
+        fields.setdefault("worker" if is_initial else "client", sender)
+    if is_initial:
+        name = assignment_id(run_id, INITIALISE, "0")
+        return {"client": "0", "turn": INITIALISE, "base_version": 0, "update_id": name} | fields
     client = str(fields.get("client"))
     fields.setdefault("worker", client)
-    turn = fields.setdefault("turn", 1)
-    base = fields.get("base_version")
-    if isinstance(run, dict) and isinstance(turn, int) and isinstance(base, int):
-        fields.setdefault(
-            "update_id", site_update_id(str(run.get("run_id")), client, base, turn - 1)
-        )
+    turn, base = fields.setdefault("turn", 1), fields.get("base_version")
+    if isinstance(turn, int) and isinstance(base, int):
+        fields.setdefault("update_id", site_update_id(run_id, client, base, turn - 1))
     return fields
 
 

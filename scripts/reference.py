@@ -1,7 +1,8 @@
 """Generate the reference from the code: every experiment key, command and public name.
 
 ``python scripts/reference.py`` writes ``docs/reference/keys.toml``, ``commands.txt`` and
-``python.md`` for readers of the repository. ``make docs`` shows the same content as pages.
+``python.md`` for readers of the repository. ``make docs`` shows the same content as pages. It also
+writes ``messages.schema.json``.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, get_args, get_origin, get_type_hints
 
+import message_schema
 import public_names
 import typer
 
@@ -164,6 +166,7 @@ FILES = {
     "keys.toml": lambda: text_of(sections()),
     "commands.txt": commands_text,
     "python.md": public_names.page,
+    "messages.schema.json": message_schema.text,
 }
 
 if __name__ == "__main__":

@@ -14,6 +14,7 @@ class Lack(StrEnum):
     RABBITMQ = "want of RabbitMQ (install rabbitmq-server, or micromamba, which fetches it)"
     BROWSER = "want of a browser (install chromium and chromium-driver)"
     TOOLS = "want of kubectl, helm or promtool (scripts/provide-tools fetches them)"
+    NODE = "want of Node.js and two packages (scripts/provide-node .venv/node fetches them)"
     SANDBOX = "want of a sandbox (install bubblewrap, and see docs/sandbox.md)"
     COMPILER = "want of a compiler (install g++)"
     SSHD = "want of an SSH server (install openssh-server and libnss-wrapper)"

@@ -2,7 +2,8 @@
 
 Sites have no turns. A site is *asked* whenever it owes an answer to the newest version. If it then
 sends nothing for the time of a deadline, it is silent, and later versions do not wait for it. Any
-report, update or new start brings it back.
+report, update or new start brings it back. A site that never reports cannot prolong this time, so
+it gets twice the time that its last answer took.
 """
 
 from __future__ import annotations
@@ -24,6 +25,8 @@ WORKER_REPORTED_S = 90.0
 #: People start sites one after the other. So that the first one does not finish the run alone, a
 #: site that has never been heard is asked for so long after version 1.
 STARTING_S = 600.0
+#: If the answer of a site without reports has taken longer, the site may have been away.
+LONGEST_UNREPORTED_S = 1800.0
 #: A refusal is an event, so it can overtake its site's last update. It ends no run for so long.
 LAST_UPDATE_S = 15.0
 
@@ -40,11 +43,17 @@ class LivenessTracker:
         self._experiment = experiment
         self._roster = roster
         self._starting_until = inf
+        #: The sites of which this leader has had no event, if it hears events at all.
+        self.without_reports: set[str] = set()
+        #: For each site: since when it owes an answer, and how long its last answer took.
+        self._asked_at: dict[str, float] = {}
+        self._took_s: dict[str, float] = {}
 
     def start(self, version: int, answered: Container[str], now: float, elapsed_s: float) -> None:
         """Expect all sites. answered: those that owe no answer to this version."""
         experiment = self._experiment
         for site in experiment.residents:
+            self._asked_at[site] = now
             if version or site in answered:
                 self.is_back(site, version, now, has_answered=site in answered)
             elif experiment.has_site_rounds and experiment.awaits_trainings:
@@ -73,7 +82,9 @@ class LivenessTracker:
         if self._roster.move(site, "finish").state == "finished":
             return
         client = self._roster.move(site, "pause" if has_answered else "ask")
-        client.until = client.limit = now + self._experiment.deadline_s
+        took_s = self._took_s.get(site, 0.0) if site in self.without_reports else 0.0
+        client.until = client.limit = now + max(self._experiment.deadline_s, 2 * took_s)
+        self._asked_at[site] = now
         client.began = version
 
     def leaves(self, site: str, version: int) -> None:
@@ -94,6 +105,7 @@ class LivenessTracker:
         """Note a site's update from this base version. It may arrive after the site has left or
         declined.
         """
+        self._took_s[site] = min(now - self._asked_at.get(site, now), LONGEST_UNREPORTED_S)
         client = self._roster[site]
         if client.state == "declined" and base < client.began:
             return

@@ -114,6 +114,12 @@ def test_a_damaged_spelling_gives_a_message_or_one_line(choose):
     assert isinstance(outcome, ClientUpdate) or str(outcome).isprintable()
 
 
+def test_first_weights_need_only_the_run():
+    told = {**LEAST, "sends": "initial", "base_version": None}
+    got = decode(msgpack.packb(told), "shop")
+    assert (got.update_id, got.client, got.turn, got.worker) == ("r:0:0", "0", 0, "shop")
+
+
 @pytest.mark.parametrize("name", ["run", "base_version", "sends", "examples", "data", "client"])
 def test_the_error_names_the_field_that_is_missing(name):
     told = {key: value for key, value in {**LEAST, "client": "shop"}.items() if key != name}

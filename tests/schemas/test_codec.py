@@ -144,6 +144,7 @@ messages: dict[str, st.SearchStrategy[Message]] = {
         metrics=metrics,
         examples=examples,
         seconds=seconds,
+        version_in_use=st.none() | counts,
     ),
     "event": st.builds(
         Event,
@@ -153,6 +154,7 @@ messages: dict[str, st.SearchStrategy[Message]] = {
         client=st.none() | names,
         slots=st.none() | st.integers(0, 100_000),
         peak_rss_mb=st.none() | finite,
+        data_edition=st.none() | counts,
     ),
     "unmask-request": st.builds(
         UnmaskRequest, run=runs, version=counts, words=st.integers(0, 2**28), tensors=tensor_maps
