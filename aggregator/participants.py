@@ -296,7 +296,11 @@ class Participants(Observer):
 
     def with_news(self, envelope: Envelope, model: GlobalModel) -> Envelope:
         """Returns this model's message with what has become of the participants' answers."""
-        headers = self._coordinator.news_for_workers(self._clock()).headers()
+        now, devices = self._clock(), self._experiment.devices
+        news = self._coordinator.news_for_workers(now)
+        if self.has_real_workers and devices and devices.effective("availability"):
+            news = replace(news, elapsed_s=self._coordinator.elapsed_s(now))
+        headers = news.headers()
         if sites := self._experiment.residents:
             run_id = model.run.run_id
             headers |= verdict_headers(run_id, newest_verdicts(self._ledger, run_id, sites))

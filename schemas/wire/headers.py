@@ -33,6 +33,7 @@ STATE_OFFER = "state_offer"
 FINISHED_TURNS = "finished_turns"
 RESTING = "resting"
 PREFETCH = "prefetch"
+ELAPSED_MS = "elapsed_ms"
 
 # ---- of a turn
 

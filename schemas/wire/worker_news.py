@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from itertools import islice
 from typing import Self
 
-from fluffle.schemas.wire.headers import FINISHED_TURNS, PREFETCH, RESTING
+from fluffle.schemas.wire.headers import ELAPSED_MS, FINISHED_TURNS, PREFETCH, RESTING
 
 #: A header has room for so many entries.
 MAX_ENTRIES = 30
@@ -30,6 +30,8 @@ class WorkerNews:
     backoffs: Mapping[str, int] = field(default_factory=dict)
     #: Whether turns wait for slots, so that a slot should fetch a model while it still trains.
     prefetch: bool = False
+    #: The time on the run's clock, if it decides which simulated devices are available.
+    elapsed_s: float = 0.0
 
     def headers(self) -> dict[str, int | str]:
         """Returns no header if there is no news."""
@@ -38,6 +40,7 @@ class WorkerNews:
             FINISHED_TURNS: " ".join(map(str, self.finished_turns[-MAX_ENTRIES:])),
             RESTING: " ".join(f"{key}:{seconds}" for key, seconds in backoffs),
             PREFETCH: int(self.prefetch),
+            ELAPSED_MS: int(1000 * self.elapsed_s),
         }
         return {name: value for name, value in values.items() if value}
 
@@ -47,7 +50,9 @@ class WorkerNews:
         turns = re.findall(r"\b[0-9]{1,16}\b", str(headers.get(FINISHED_TURNS, "")))
         backoffs = _BACKOFF.findall(str(headers.get(RESTING, "")))
         seconds = {key: int(text) for key, text in backoffs}
-        return cls([*map(int, turns)], seconds, PREFETCH in headers)
+        elapsed_ms = headers.get(ELAPSED_MS)
+        elapsed_s = max(0, elapsed_ms) / 1000 if isinstance(elapsed_ms, int) else 0.0
+        return cls([*map(int, turns)], seconds, PREFETCH in headers, elapsed_s)
 
 
 def worker_key(name: str) -> str:

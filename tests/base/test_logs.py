@@ -44,6 +44,14 @@ def test_the_first_few_of_each_kind_are_shown_and_the_rest_counted_now_and_then(
     assert shown.lines[FIRST + 1 :] == [more, "version 7"]
 
 
+def test_a_clock_that_is_set_back_silences_nothing() -> None:
+    shown = Shown()
+    for _ in range(FIRST + 1):
+        shown.log(1e6, "before", kind="failed")
+    shown.log(1e6 - 3600, "after", kind="failed")
+    assert shown.lines[FIRST:] == ["1 more messages of these kinds: failed 1", "after"]
+
+
 def test_nothing_is_left_unsaid_at_the_end() -> None:
     shown = Shown()
     for number in range(FIRST + 1):

@@ -63,6 +63,9 @@ SPARE = 8
 #: write each state to disk at once.
 MEMORY_BYTES = 256 * MIB
 
+#: The least time between two states of a client, which most file systems can still tell apart.
+_TICK_NS = 1000
+
 #: The run's id and the client's name.
 _Key = tuple[str, str]
 
@@ -246,8 +249,10 @@ class ClientStates:
                 mode=0o700, parents=True, exist_ok=True
             )  # states reveal something about the data
             yield temporary
-            # The times order a client's states, and a file system's own clock is too coarse.
-            os.utime(temporary, ns=(time.time_ns(),) * 2)
+            # The times order a client's states. A file system's own clock is too coarse, and any
+            # clock may be set back.
+            newest = max(map(_written_at, self._paths(key, "*")), default=0)
+            os.utime(temporary, ns=(max(time.time_ns(), newest + _TICK_NS),) * 2)
             temporary.rename(path)
         except OSError as error:
             with suppress(OSError):

@@ -17,7 +17,7 @@ class _Read(NamedTuple):
     model: str = ""
     leader: tuple[object, object] = ("", 0)
     news: WorkerNews = WorkerNews()
-    backs_off_until: float = -inf
+    arrived_at: float = 0.0
 
 
 class LeaderNews:
@@ -31,14 +31,13 @@ class LeaderNews:
         self._read = _Read()
 
     def refresh(self) -> _Read:
-        """Call this when a model arrives, because a backoff counts from then."""
+        """Call this when a model arrives, because its times count from then."""
         newest = self._port.newest_model()
         with self._lock:
             if newest is not None and newest.message_id != self._read.model:
                 news = WorkerNews.of(newest.headers)
                 leader = newest.headers.get("run_id"), newest.headers.get("epoch")
-                until = self._threads.now() + news.backoffs.get(self._key, -inf)
-                self._read = _Read(newest.message_id, leader, news, until)
+                self._read = _Read(newest.message_id, leader, news, self._threads.now())
             return self._read
 
     def is_finished(self, turn: Assignment) -> bool:
@@ -47,7 +46,15 @@ class LeaderNews:
 
     def must_back_off(self, turn: Assignment) -> bool:
         """Returns whether this worker should leave all turns of this leader to the others."""
-        return self._threads.now() < self._of_leader(turn).backs_off_until
+        read = self._of_leader(turn)
+        return self._threads.now() < read.arrived_at + read.news.backoffs.get(self._key, -inf)
+
+    def elapsed_s(self) -> float:
+        """Returns the time on the run's clock. If the model had waited for this worker, the time is
+        behind until the next model arrives.
+        """
+        read = self.refresh()
+        return read.news.elapsed_s + self._threads.now() - read.arrived_at
 
     def may_prefetch(self) -> bool:
         """As ``WorkerNews.prefetch``."""

@@ -207,7 +207,7 @@ class TurnRunner:
         return None
 
     def _wait_for_device(self, next_start: Callable[[float], float], run: RunStamp) -> bool:
-        now = max(0.0, time.time() - run.run_started / 1000)
+        now = self._news.elapsed_s()
         start = next_start(now)
         return start < math.inf and self.wait_simulated(start - now, run)
 

@@ -27,6 +27,7 @@ from pika.channel import Channel
 from pika.exceptions import AMQPError, ChannelClosedByBroker
 from pika.spec import Basic, BasicProperties
 
+from fluffle.base.clocks import since_boot
 from fluffle.base.sizes import human_bytes
 from fluffle.broker.errors import MessageTooLarge, Recalled
 from fluffle.broker.parts import MIN_PART_BYTES, PART_BYTES, TRIAL, Parts
@@ -80,8 +81,8 @@ class _Outgoing:
     is_allowed: Callable[[], bool] | None = None
     #: Whether the message is sent again if no queue receives it.
     needs_queue: bool = True
-    #: In Unix time, which also passes while a machine sleeps.
-    made_at: float = field(default_factory=time.time)
+    #: By ``since_boot``, which also passes while a machine sleeps.
+    made_at: float = field(default_factory=since_boot)
 
     @property
     def settled(self) -> bool:
@@ -256,7 +257,7 @@ class Publisher(RobustChannel):
 
         def confirmed(part: _Outgoing) -> int:
             on_confirm(len(part.body), part.made_at)
-            wanted = self._parts_at_once + (1 if time.time() - part.made_at < _QUICK_S else -1)
+            wanted = self._parts_at_once + (1 if since_boot() - part.made_at < _QUICK_S else -1)
             self._parts_at_once = max(_PARTS_IF_SLOW, min(wanted, _PARTS_AT_ONCE))
             return self._parts_at_once
 

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import time
-
+from fluffle.base.clocks import since_boot
 from fluffle.broker.parts import MIN_PART_BYTES, PART_BYTES, STOOD_STILL_S, Parts
 from fluffle.broker.rabbitmq.amqp.publisher import Publisher
 from fluffle.broker.topology import Topology
@@ -23,7 +22,7 @@ class Upload:
         self._publisher = publisher
         self._topology = topology
         self._update = update
-        #: The last confirmed part has reached the broker after this Unix time.
+        #: The last confirmed part has reached the broker after this time of ``since_boot``.
         self._moved_at: float | None = None
 
     def send(self) -> None:
@@ -54,5 +53,5 @@ class Upload:
         self.meter.add(size)
 
     def _check_pause(self) -> None:
-        if self._moved_at is not None and time.time() - self._moved_at >= STOOD_STILL_S:
+        if self._moved_at is not None and since_boot() - self._moved_at >= STOOD_STILL_S:
             raise _StoodStill

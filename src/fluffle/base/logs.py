@@ -46,7 +46,8 @@ class RateLimit(logging.Filter):
         kind = getattr(record, "kind", None)
         if kind is None:
             return True
-        if record.created - self._began.get(kind, 0.0) >= getattr(record, "every_s", EVERY_S):
+        since_s = abs(record.created - self._began.get(kind, 0.0))  # the clock may be set back
+        if since_s >= getattr(record, "every_s", EVERY_S):
             self._began[kind] = record.created
             self._passed[kind] = 0
         self._passed[kind] += 1
@@ -61,7 +62,7 @@ class RateLimit(logging.Filter):
         """Returns a line with the number of suppressed records; "" if no record was suppressed, or
         if the first suppressed one is less than ``EVERY_S`` seconds old. now: the time in seconds.
         """
-        if not self._more or now - self._held_since < EVERY_S:
+        if not self._more or abs(now - self._held_since) < EVERY_S:
             return ""
         kinds = ", ".join(f"{kind} {count}" for kind, count in self._more.most_common())
         text = f"{self._more.total()} more messages of these kinds: {kinds}"

@@ -21,6 +21,7 @@ from fluffle.aggregator.ledger.disk import explain_write_errors
 from fluffle.aggregator.ledger.provenance import code_change
 from fluffle.aggregator.ledger.view import read_run_meta
 from fluffle.aggregator.run_context import RunContext
+from fluffle.base.clocks import since_boot
 from fluffle.base.logs import WarnOnce
 from fluffle.base.signals import count_stops, stop_on_signal
 from fluffle.executors.errors import Crashed
@@ -53,7 +54,7 @@ def run_pending(
 
     A run that fails writes the reason to its folder, and the sweep continues.
 
-    until: the Unix time after which no run starts.
+    until: the time of ``since_boot`` after which no run starts.
     accept_changes: whether a run may continue although its code or its data have changed.
     measure: reads a run's result, if a choice among the runs follows. The sweep then also waits for
         the runs that other sweeps do.
@@ -126,7 +127,7 @@ class _Dispatcher:
                 return False
             if all(has_ended(self._folder, cell) for cell in cells):
                 return True
-            if time.time() >= self._until:
+            if since_boot() >= self._until:
                 return False
             time.sleep(_REFRESH_S)
 
@@ -159,7 +160,7 @@ class _Dispatcher:
         locks = self._folder / ".locks"
         locks.mkdir(exist_ok=True)
         for cell in cells:
-            if time.time() >= self._until:
+            if since_boot() >= self._until:
                 return
             lock = FileLock(locks / f"{cell.folder}.lock")
             try:

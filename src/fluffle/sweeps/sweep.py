@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 import math
-import time
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import ExitStack, nullcontext, suppress
 from dataclasses import replace
@@ -13,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from fluffle.aggregator.run_context import RunContext
 from fluffle.base import logs
+from fluffle.base.clocks import since_boot
 from fluffle.base.durations import seconds_of
 from fluffle.base.errors import OneLine
 from fluffle.base.output_files import check_output_file
@@ -514,7 +514,7 @@ def sweep(
     name = plan.cells[0].resolved.experiment.experiment.name
     folder = Path(out) if out else new_folder(f"sweep-{name}")
     moved = data and Path(data).resolve()
-    until = math.inf if seconds is None else time.time() + seconds
+    until = math.inf if seconds is None else since_boot() + seconds
 
     def begin(runs: SweepPlan, place: Path) -> SweepPlan:
         runs = save_plan(runs, place, accept_changes)

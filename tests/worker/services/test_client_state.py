@@ -49,6 +49,14 @@ def test_what_a_training_made_is_found_by_its_name(tmp_path: Path, memory_bytes:
     assert states.load("other", "7", first) is None
 
 
+def test_the_last_state_is_the_newest_although_the_clock_goes_back(tmp_path, monkeypatch) -> None:
+    states = ClientStates(tmp_path, 0)
+    for turn in range(1, 4):
+        monkeypatch.setattr("time.time_ns", lambda turn=turn: 10**18 - turn * 3600 * 10**9)
+        states.save("run", "7", named(turn), state(turn), "")
+        assert value(states.newest("run", "7")) == turn
+
+
 def test_workers_that_share_a_folder_find_each_others(tmp_path: Path) -> None:
     here, there = ClientStates(tmp_path, 0), ClientStates(tmp_path, 0)
     here.save("run", "7", named(3), state(1.0), "")

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import threading
-from itertools import pairwise
+from itertools import count, pairwise
 from pathlib import Path
 from typing import Any
 
@@ -77,6 +77,22 @@ def test_delays_and_pauses_are_waited_out(tmp_path: Path) -> None:
     # One turn takes at least two latencies and the delay; the next begins after the pause. A busy
     # machine may count the first of two updates late.
     assert min(b - a for a, b in pairwise(made[1:])) >= 0.8 * (0.1 + 0.3 + 0.1 + 0.2)
+
+
+@pytest.mark.slow
+def test_devices_follow_the_runs_clock_and_not_the_date(tmp_path: Path, monkeypatch) -> None:
+    # Given a date that jumps by a week at each reading, into an age in which all devices are away
+    monkeypatch.setattr("time.time", count(1.8e9, 7 * 86400.0).__next__)
+    trace = "; ".join(f"{client} 1.5 86400; {client} 1e12 2e12" for client in range(6))
+    ledger, _, _ = run(
+        tmp_path,
+        experiment={"versions": 3},
+        aggregation={"quorum": 1, "deadline_s": 60.0},
+        devices={"availability": "trace", "trace": trace},
+    )
+    ((first_s,),) = ledger.query("SELECT elapsed_s FROM versions WHERE version = 1")
+    assert first_s >= 1.5
+    assert ledger.count("dropouts") == 0
 
 
 @pytest.mark.slow

@@ -52,6 +52,6 @@ def activity_in(records: Path) -> Activity:
     """Returns what the site has written last."""
     file = records / _FILE
     with suppress(OSError, ValueError, TypeError):
-        if time.time() - file.stat().st_mtime < _SILENT_S:
+        if abs(time.time() - file.stat().st_mtime) < _SILENT_S:
             return Activity(*json.loads(file.read_bytes()))
     return Activity(False, "does not run. Its operator starts it with fluffle site join")

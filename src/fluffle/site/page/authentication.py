@@ -8,9 +8,9 @@ from __future__ import annotations
 
 import hmac
 import secrets
-import time
 from pathlib import Path
 
+from fluffle.base.clocks import since_boot
 from fluffle.base.key_file import private_key
 from fluffle.base.output_files import explain_os_errors
 from fluffle.site.setup.folder import PAGE_KEY
@@ -46,12 +46,12 @@ class Access:
             return None
         self.renew_link()
         token = secrets.token_hex(32)
-        self._tokens[token] = time.time() + _TOKEN_S
+        self._tokens[token] = since_boot() + _TOKEN_S
         return token
 
     def allows(self, given: str) -> bool:
         """Returns whether this is a token that still holds, or the link's secret."""
-        self._tokens = {token: end for token, end in self._tokens.items() if time.time() < end}
+        self._tokens = {token: end for token, end in self._tokens.items() if since_boot() < end}
         is_token = any(_is_same(given, token) for token in self._tokens)
         return is_token or _is_same(given, self._secret())
 

@@ -52,7 +52,7 @@ INPUTS = {
             plan.residents plan.identity global-model.updates header.max_staleness header.verdicts
             header.plain_task_sha256 header.state_offer header.finished_turns header.resting
             header.prefetch plan.scheduled_rate global-model.release header.release header.protocol
-            proposal.sites proposal.sent_at proposal.packages
+            header.elapsed_ms proposal.sites proposal.sent_at proposal.packages
             retraction.study retraction.sent_at request.sites request.sent_at request.parts
         """,
     }.items()
