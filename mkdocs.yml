@@ -68,6 +68,7 @@ nav:
       - Write a client: protocol.md
       - Your own:
           - Task: own-task.md
+          - Training loop: join.md
           - PyTorch: pytorch.md
           - Language models: language.md
           - Other frameworks: frameworks.md

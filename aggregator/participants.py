@@ -31,10 +31,11 @@ from fluffle.aggregator.sender_permissions import SenderPermissions
 from fluffle.aggregator.task_headers import task_headers
 from fluffle.base.errors import printable
 from fluffle.broker import AggregatorPort, Envelope
-from fluffle.schemas import ClientFailed, Event, GlobalModel
+from fluffle.schemas import ClientFailed, Evaluation, Event, GlobalModel
 from fluffle.schemas.codec import one_line
 from fluffle.schemas.decoded_headers import lost_version_in
 from fluffle.schemas.messages import FromWorker
+from fluffle.schemas.metrics.site_metrics import site_of
 from fluffle.schemas.wire.field_types import is_site
 from fluffle.schemas.wire.headers import (
     CRASHED,
@@ -75,7 +76,7 @@ class Participants(Observer):
         experiment = coordinator.experiment
         self.presence = Presence(run.now, coordinator.workers.is_silent)
         other_sites = chain(*ledger.departures().values(), experiment.validators)
-        self.senders = SenderPermissions(experiment, other_sites, port.is_site)
+        self.senders = SenderPermissions(experiment, other_sites, port.is_site, port.user)
         #: The headers that name the run's task. They travel with each plan.
         self.task_headers = task_headers(coordinator.run.run_id, experiment, run.code)
         self._is_real = run.clock == "real"
@@ -151,7 +152,8 @@ class Participants(Observer):
 
     def on_answer(self, message: FromWorker, envelope: Envelope) -> None:
         """Note what a site's answer says about the site."""
-        site = envelope.user_id or getattr(message, "client", "")
+        site = site_of(message.worker) if isinstance(message, Evaluation) else message.client
+        site = site or ""
         if site not in self._experiment.residents:
             return
         is_for_this_leader = message.run == self._coordinator.run
@@ -189,8 +191,10 @@ class Participants(Observer):
     def on_event(self, event: Event, envelope: Envelope) -> list[Effect]:
         """Note an event of this run. Returns what the coordinator does about it."""
         if event.kind == "evaluating":
-            if event.version is not None and self.senders.may_speak_for(None, envelope.user_id):
-                self._ledger.record_announcement(event.worker, event.version)
+            if self.senders.may_speak_for(None, envelope.user_id):
+                self._coordinator.on_evaluator()
+                if event.version is not None:
+                    self._ledger.record_announcement(event.worker, event.version)
             return []
         if CRASHED in envelope.headers and self._is_from_pooled_worker(event, envelope.user_id):
             return self._on_crash(event, _count(envelope, MEMORY))

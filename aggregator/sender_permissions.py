@@ -6,7 +6,7 @@ import logging
 from collections.abc import Callable, Iterable
 
 from fluffle.broker.topology import ANY_SITE
-from fluffle.schemas import Evaluation, Experiment
+from fluffle.schemas import ClientUpdate, Evaluation, Experiment
 from fluffle.schemas.codec import one_line
 from fluffle.schemas.messages import FromWorker
 from fluffle.schemas.metrics.site_metrics import site_of
@@ -20,25 +20,34 @@ _ROLES = ("evaluator", "worker")
 
 class SenderPermissions:
     """A site speaks only for itself, and nobody else speaks for a site. Trusted users send
-    evaluations, the weights of version 0, and the updates of simulated clients.
+    evaluations, the weights of version 0, and the updates of simulated clients. The aggregator's
+    own user may speak for every site, because it can publish any model anyway.
     """
 
     def __init__(
-        self, experiment: Experiment, former_sites: Iterable[str], is_site: Callable[[str], bool]
+        self,
+        experiment: Experiment,
+        former_sites: Iterable[str],
+        is_site: Callable[[str], bool],
+        own_user: str | None = None,
     ) -> None:
         """is_site: asks the broker whether a user was invited as a site."""
+        self._own_user = own_user
         self._is_checked = experiment.participation.identity != "none"
         self._needs_names = experiment.identity == "broker"
         self._sites = experiment.residents
         self._trusted = experiment.participation.trusted_users
         self._is_site = is_site
         #: Whether each user is trusted if the experiment names no trusted users.
-        self._by_default = dict.fromkeys(_ROLES, True) | dict.fromkeys(former_sites, False)
+        self._by_default = dict.fromkeys((*_ROLES, own_user), True)
+        self._by_default |= dict.fromkeys(former_sites, False)
 
     def reason_against(self, message: FromWorker, user: str | None) -> str | None:
         """Returns the reason to reject this user's message, or None."""
         if isinstance(message, Evaluation):
             site = site_of(message.worker)
+        elif isinstance(message, ClientUpdate) and message.sends == "initial":
+            site = message.worker if message.worker in self._sites else None
         else:
             site = message.client if is_site(message.client) else None
         if self.may_speak_for(site, user):
@@ -51,7 +60,7 @@ class SenderPermissions:
             return True
         if user is None:  # a site could leave its name out
             return not (self._needs_names or self._is_site(ANY_SITE))
-        return self._is_trusted(user) if site is None else user == site
+        return self._is_trusted(user) if site is None else user in (site, self._own_user)
 
     def _is_trusted(self, user: str) -> bool:
         if user in self._sites:

@@ -156,6 +156,8 @@ class EmbeddedBroker:
 class EmbeddedAggregatorPort:
     """``AggregatorPort`` in memory."""
 
+    user: str | None = None
+
     def __init__(self, broker: EmbeddedBroker) -> None:
         self._broker = broker
         self._prefetch = 0

@@ -227,6 +227,10 @@ class AggregatorPort(Protocol):
         these turns again.
         """
 
+    @property
+    def user(self) -> str | None:
+        """The user name on the broker; None if the broker does not verify users."""
+
     def is_site(self, user: str) -> bool:
         """Returns whether the broker shows that this user was invited as a site. Waits for the
         broker's answer. Raises: LeadershipLost, Closed.

@@ -365,7 +365,8 @@ class Coordinator:
     def on_left(self, site: str, now: float) -> list[Effect]:
         """Handle a site that stops."""
         self.liveness.leaves(site, self.published)
-        return self._advance_after([], now)
+        self.evaluations.site_means.expect_no_more(site)
+        return self._advance_after(self._end.after_evaluation(None, now), now)
 
     def on_unable(
         self, site: str, reason: str, now: float, told: RunStamp | None = None
@@ -386,6 +387,8 @@ class Coordinator:
         effects: list[Effect] = []
         if self.phase == "finishing" and now >= self._timers.deadline:
             effects += self._end.repeat_or_complete(now)
+        if self.phase == "initialising" and now >= self._timers.deadline:
+            effects += self._initial.ask_sites()
         if self.phase in ("initialising", "running"):
             effects += self._failure_handler.drop_timed_out(now)
         if self.phase == "running" and now >= self._timers.ends_at():
@@ -436,6 +439,10 @@ class Coordinator:
         backoffs = {worker_key(name): s for name, s in self.workers.begin_backoffs(now).items()}
         prefetch = pays_to_prefetch(self.experiment, self.workers.slots(now))
         return WorkerNews([*self._dispatcher.finished], backoffs, prefetch)
+
+    def on_evaluator(self) -> None:
+        """Note that an evaluator is at work."""
+        self._state.has_evaluator = True
 
     def on_rationed(self) -> None:
         """Note that a site's approval or privacy budget limits its updates."""

@@ -14,6 +14,7 @@ from fluffle.aggregator.coordinator.timers import Timers
 from fluffle.aggregator.coordinator.turns import Turns
 from fluffle.aggregator.strategies.base import Strategy
 from fluffle.schemas import Experiment, Plan, RunStamp
+from fluffle.schemas.metrics.site_metrics import EVALUATOR
 
 Phase = Literal["initialising", "running", "finishing", "done"]
 
@@ -45,6 +46,8 @@ class RunState:
         self.buffer = Buffer(strategy, checkpoint, in_client_order, experiment.quorum)
         turns_class = CohortTurns if experiment.participation.mode == "cohort" else ConcurrentTurns
         self.turns: Turns = turns_class(experiment, stamp, checkpoint, plan, selector)
+        #: Whether an evaluator is known to take part.
+        self.has_evaluator = checkpoint.yardstick == EVALUATOR
         self.timers = Timers(experiment, checkpoint.elapsed_s)
         self.rest = Rest(experiment.experiment.is_endless, self.turns.roster, self.timers)
 

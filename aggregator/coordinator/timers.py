@@ -15,6 +15,8 @@ from fluffle.schemas import Experiment
 #: has just returned.
 FINAL_WAIT_S = 60.0
 FINAL_AGAIN_S = 5.0
+#: If no evaluator is heard within this time after the start, a run of sites goes on without one.
+EVALUATOR_WAIT_S = 10.0
 #: After each answer, clients that were asked have this time for a first report. The worker may just
 #: have taken another turn, and reports a training only after two seconds.
 _QUIET_S = 5.0
@@ -56,6 +58,10 @@ class Timers:
     def time_of(self, elapsed_s: float) -> float:
         """Returns the time at which the run has lasted so many seconds."""
         return self._started_at + elapsed_s - self._before_s
+
+    def evaluator_due_at(self) -> float:
+        """Returns the time until which an evaluator that nobody has heard yet may still come."""
+        return self._started_at + (0.0 if self._experiment.task.is_absent else EVALUATOR_WAIT_S)
 
     def restart_deadline(self, now: float) -> None:
         """Begin to measure the time until the deadline of a new buffer."""

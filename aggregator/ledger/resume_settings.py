@@ -14,7 +14,7 @@ from fluffle.aggregator.ledger.earlier import aggregation_as_begun, log_device_p
 from fluffle.schemas import Experiment
 from fluffle.schemas.table_base import MayChange
 from fluffle.schemas.tables.columns import without_scales
-from fluffle.schemas.tables.task_and_partition import VALIDATION
+from fluffle.schemas.tables.task_and_partition import VALIDATION, TaskTable
 from fluffle.schemas.tables.training import USUAL_RATE, TrainingTable
 
 _log = logging.getLogger(__name__)
@@ -64,6 +64,9 @@ def with_original_defaults(
     ``is_earlier``: whether a release before 0.3.0 began the run.
     """
     task = experiment.task
+    if task.is_absent and stored.task.name == TaskTable().name:
+        _log.info(f"this run still has the task {stored.task.name}, as at its start")
+        task = task.model_copy(update=stored.task.model_dump(include={"name", "clients"}))
     share = stored.task.validation
     # The default share depends on the keys that end a run, and the user may change these keys. But
     # if the share changed, the training data of every client would change, too.

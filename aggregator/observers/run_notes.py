@@ -6,6 +6,7 @@ import logging
 
 from fluffle.aggregator.coordinator.coordinator import Coordinator
 from fluffle.aggregator.coordinator.effects import Effect, Publish, RecordEvaluation
+from fluffle.aggregator.coordinator.handlers.initial_version import why_not_from_sites
 from fluffle.aggregator.observers.base import Observer
 from fluffle.schemas import Evaluation, GlobalModel
 from fluffle.schemas.metrics.site_metrics import evaluation_set_name, is_mean
@@ -32,20 +33,32 @@ class RunNotes(Observer):
 
     def _log_waits(self, model: GlobalModel) -> None:
         if model.asks_for_weights:
-            _log.info(
-                "waiting for an evaluator to make the weights of version 0. Without an evaluator, "
-                "start the aggregator with --initial FILE"
-            )
+            _log.info(self._awaited_weights(model))
         awaited = self._coordinator.roster.among("undecided")
         if self._coordinator.phase == "running" and awaited:
             _log.info(
                 f"the first round waits for {', '.join(awaited)} to join. A run with "
                 "aggregation.deadline_s begins without missing sites"
             )
-        is_evaluated = model.final and self._experiment.evaluation.every_updates
+        experiment = self._experiment
+        has_evaluations = experiment.evaluation.every_updates and not experiment.task.is_absent
+        is_evaluated = model.final and has_evaluations
         if is_evaluated and not self._has_logged_end:  # the last version is published repeatedly
             self._has_logged_end = True
             _log.info(f"version {model.version} is the last version; waiting for its evaluation")
+
+    def _awaited_weights(self, request: GlobalModel) -> str:
+        has_task = not self._experiment.task.is_absent
+        initial = "start the aggregator with --initial FILE"
+        if why := why_not_from_sites(self._experiment):
+            remedy = f"Start an evaluator, or {initial}" if has_task else f"So {initial}"
+            return f"waiting for version 0, which no site may make, because {why}. {remedy}"
+        if has_task and not request.attempt:
+            return "waiting for an evaluator to make the weights of version 0, or else for a site"
+        return (
+            "waiting for the first site to send the weights of version 0. Sites with a policy "
+            f"send none: for them, start an evaluator, or {initial}"
+        )
 
     def _log_what_decides(self, evaluation: Evaluation) -> None:
         stopping = self._coordinator.evaluations.stopping

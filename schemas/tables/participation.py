@@ -91,9 +91,9 @@ class ParticipationTable(Table):
     #: the aggregator's task.
     own_tasks: Annotated[bool | None, MayChange()] = None
     #: How the sender of a message is verified. broker: each site has its own user on the broker,
-    #: and messages from other users are rejected. none: senders are not verified; use this if all
-    #: processes share one user on the broker. Default: broker if there are sites. A run without
-    #: sites rejects the messages of invited sites.
+    #: or the aggregator's user, and messages from other users are rejected. none: senders are not
+    #: verified. Default: broker if there are sites. A run without sites rejects the messages of
+    #: invited sites.
     identity: Literal["broker", "none"] | None = None
     #: With identity = "broker": the only users of the broker that may act as evaluators or workers,
     #: such as ["evaluator"]. Default: every user that was not invited as a site, and has never

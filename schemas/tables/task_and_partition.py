@@ -27,6 +27,8 @@ _SYNTHETIC = OnlyWith("name", ("synthetic-lr",))
 _HUB_NAME = "[A-Za-z0-9_][A-Za-z0-9_.-]*"
 _HubModel = Annotated[str, Field(pattern=f"^({_HUB_NAME}/)?{_HUB_NAME}$", max_length=200)]
 
+#: The name in a run whose centre has no task, because the sites bring their own.
+NO_TASK = "none"
 FOLD = "task.fold"
 #: The fold of the run that trains a final model.
 NO_FOLD = "none"
@@ -66,7 +68,8 @@ class TaskTable(PlanTable):
         "final_model",
     )
 
-    #: A task that comes with Fluffle, or FILE.py:Class beside the experiment file.
+    #: A task that comes with Fluffle, or FILE.py:Class beside the experiment file. "none": the
+    #: sites have their own code. This is the default if only participation.residents train.
     name: str = "mnist-mlp"
     #: The number of simulated clients. Any worker can train them. 0: only sites train
     #: (participation.residents).
@@ -130,6 +133,17 @@ class TaskTable(PlanTable):
         if self.folds and self.fold_number >= self.folds:
             raise ValueError(f"with task.folds = {self.folds}, task.fold is 0 to {self.folds - 1}")
         return self
+
+    @model_validator(mode="after")
+    def _clients_have_a_task(self) -> Self:
+        if self.is_absent and self.clients:
+            raise ValueError("simulated clients need a task: set task.name, or task.clients = 0")
+        return self
+
+    @property
+    def is_absent(self) -> bool:
+        """Whether the centre has no task."""
+        return self.name == NO_TASK
 
     @property
     def holds_nothing_out(self) -> bool:

@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from fluffle.run_object import Run, Verified
     from fluffle.schemas import ClientUpdate, Experiment, Tensors, UserError
     from fluffle.schemas.metadata.table_encoding import Encoding
+    from fluffle.site.join.federation import Federation, Model, join
     from fluffle.sweeps.halving import Halving
     from fluffle.sweeps.random_search import Range
     from fluffle.sweeps.sweep import Sweep, SweepStopped, sweep
@@ -48,6 +49,7 @@ if TYPE_CHECKING:
 
 #: The public names: of runs, sweeps, tasks, data, clients' training, and aggregation.
 __all__ = ["Experiment", "Run", "Stopped", "UserError", "Verified", "load", "one_turn", "run"]
+__all__ += ["Federation", "Model", "join"]
 __all__ += ["Halving", "Range", "Sweep", "SweepStopped", "baselines", "sweep"]
 __all__ += ["ArrayTask", "ClientData", "Examples", "StreamedTask", "Task", "keras_task"]
 __all__ += ["TorchTask", "language_task", "over_all", "torch_task"]
@@ -73,6 +75,7 @@ _MODULES = {
         "with_model",
     ),
     "fluffle.aggregator.triggers.base": ("Held", "Trigger"),
+    "fluffle.site.join.federation": ("Federation", "Model", "join"),
     "fluffle.sweeps.halving": ("Halving",),
     "fluffle.sweeps.random_search": ("Range",),
     "fluffle.run_object": ("Run", "Verified"),

@@ -138,6 +138,10 @@ class EvaluatorService(Service):
             model = received.model
             if self._run_id not in ("", model.run.run_id) or model.run.epoch < self._first_epoch:
                 continue
+            if model.plan.task.is_absent and local_task(model.plan.task.name) is None:
+                if not (self._stay or model.final):
+                    raise UserError("the run has no task, so it needs no evaluator. Start none.")
+                continue
             if model.asks_for_weights:
                 self._initialise(model)
                 continue
@@ -199,6 +203,7 @@ class EvaluatorService(Service):
         """Build version 0 for a run that has only sites. A run without pooled clients
         has no worker that could build version 0.
         """
+        self._port.emit(Envelope.of(Event(run=model.run, kind="evaluating", worker=self._id)))
         turn = Assignment.to_initialise(model.run, model.plan)
         answer: Message
         try:

@@ -186,14 +186,16 @@ def _from_torch(tensor: Any) -> Any:
     return tensor.numpy(force=True)
 
 
-def why_incompatible(theirs: NDArray[Any] | None, ours: NDArray[Any], source: str) -> str:
+def why_incompatible(
+    theirs: NDArray[Any] | None, ours: NDArray[Any], source: str, owner: str = "the task"
+) -> str:
     """Returns why a weight of a source, such as "the file", cannot replace the task's, or ""."""
     if theirs is None:
         return f"{source} does not contain this weight"
     if theirs.shape != ours.shape:
-        return f"{source} has {theirs.shape}, but the task needs {ours.shape}"
+        return f"{source} has {theirs.shape}, but {owner} needs {ours.shape}"
     if theirs.dtype != ours.dtype and not (is_float(theirs) and is_float(ours)):
-        return f"{source} has {dtype_name(theirs)}, but the task needs {dtype_name(ours)}"
+        return f"{source} has {dtype_name(theirs)}, but {owner} needs {dtype_name(ours)}"
     return ""
 
 

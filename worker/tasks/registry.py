@@ -35,7 +35,7 @@ from fluffle.plugins.registry import (
 from fluffle.plugins.task_hash import is_in_file, task_files
 from fluffle.schemas import Plan, UserError
 from fluffle.schemas.metadata.column_mapping import TableMapping
-from fluffle.schemas.tables.task_and_partition import PartitionTable, TaskTable
+from fluffle.schemas.tables.task_and_partition import NO_TASK, PartitionTable, TaskTable
 from fluffle.schemas.wire.task_headers import RunTask
 from fluffle.worker.data.folds import Fold
 from fluffle.worker.data.nested_arrays import Examples, are_continuous
@@ -172,8 +172,9 @@ def prepare(name: str, progress: Progress, code: Path | None = None) -> None:
 def open_data(plan: Plan) -> Task:
     """Load a site's task, which must come from a file, and read its data."""
     if _local.task is None and not user_code.is_custom(plan.task.name):
+        why = f"the task of this run, {plan.task.name}, has its own data"
         raise UserError(
-            f"the task of this run, {plan.task.name}, has its own data, but a site must train on "
+            f"{'this run has no task' if plan.task.is_absent else why}, but a site must train on "
             "the site's data. Start the site with a task file: --task FILE.py:Class"
         )
     with reading_context(among_sites=True):
@@ -337,6 +338,11 @@ def _check_task_class(found: object, name: str, where: str) -> type[Task]:
 
 def check_name(name: str) -> None:
     """Raises: UserError if there is no such task. Does not check the name of a user's own class."""
+    if name == NO_TASK:
+        raise UserError(
+            "this run has no task, because its sites have their own code. Lead it with fluffle "
+            "aggregator, and get its weights with fluffle export, or with run.weights()."
+        )
     known = sorted(TASK.names())
     if user_code.is_custom(name) or name in known:
         return

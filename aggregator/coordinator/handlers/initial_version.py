@@ -3,12 +3,13 @@
 The coordinator issues a turn that asks a worker for version 0. If the run has only sites, there is
 no such turn: the coordinator publishes a model without tensors, and the evaluator answers with the
 weights. If no answer arrives in time, the coordinator publishes the empty model again as the next
-attempt.
+attempt. Sites without a policy answer such further attempts, and the first one if there is no task.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
+from math import inf
 
 from fluffle.aggregator.coordinator.admission import INITIAL_CHECKS, UpdateAdmission, first_reason
 from fluffle.aggregator.coordinator.effects import (
@@ -24,8 +25,19 @@ from fluffle.aggregator.coordinator.handlers.publishing import ModelPublisher
 from fluffle.aggregator.coordinator.handlers.run_end import RunEnd
 from fluffle.aggregator.coordinator.rejection_groups import OF_THE_MODEL
 from fluffle.aggregator.coordinator.run_state import RunState
-from fluffle.schemas import ClientFailed, ClientUpdate, Tensors
+from fluffle.schemas import ClientFailed, ClientUpdate, Experiment, Tensors
+from fluffle.schemas.tables.aggregation import ROBUST
+from fluffle.schemas.tables.update_steps import Noise
 from fluffle.schemas.wire.rejection_reasons import REASONS
+
+
+def why_not_from_sites(experiment: Experiment) -> str:
+    """Returns why no site may make version 0 of this run, or ""."""
+    if experiment.may_have_epsilon or any(isinstance(s, Noise) for s in experiment.update_steps):
+        return "noise and masks would not cover what its weights show of its data"
+    if (strategy := experiment.aggregation.strategy) in ROBUST:
+        return f"{strategy} trusts no single site"
+    return ""
 
 
 class InitialVersion:
@@ -45,6 +57,7 @@ class InitialVersion:
         self._failures = failures
         self._end = end
         self._failed_workers: set[str] = set()
+        self._asks_sites = False
 
     def request(self, now: float) -> Iterator[Effect]:
         """Ask a worker or the evaluator for the weights."""
@@ -52,21 +65,39 @@ class InitialVersion:
         turn = run.turns.initialise(run.plan, now)
         if run.experiment.task.clients:
             yield Assign([turn], run.turns.timeout.seconds)
-        else:
+            return
+        may_ask_sites = not why_not_from_sites(run.experiment)
+        is_repeated = self._publisher.attempts.number > 0
+        self._asks_sites = may_ask_sites and (is_repeated or run.experiment.task.is_absent)
+        asks_later = may_ask_sites and not self._asks_sites
+        run.timers.deadline = run.timers.evaluator_due_at() if asks_later else inf
+        yield self._publisher.request_weights()
+
+    def ask_sites(self) -> Iterator[Effect]:
+        """End the time in which only an evaluator is asked."""
+        self._run.timers.deadline = inf
+        if not self._run.has_evaluator:
+            self._asks_sites = True
             yield self._publisher.request_weights()
 
     def handle(self, update: ClientUpdate, now: float) -> Iterator[Effect]:
         """Make version 0 from an answer to the request, or reject the answer."""
         reason = first_reason(INITIAL_CHECKS, update, self._admission.rules)
+        is_of_site = update.worker in self._run.experiment.residents
+        if reason is None and is_of_site and not self._asks_sites:
+            why = why_not_from_sites(self._run.experiment) or "the evaluator is asked"
+            yield Reject(update.update_id, "forged", f"no site may make version 0, because {why}")
+            return
         if reason is not None:
             yield Reject(update.update_id, reason)
-            if reason in OF_THE_MODEL:
+            if reason in OF_THE_MODEL and not is_of_site:  # one site never ends a run
                 why = f"the weights of version 0 cannot be used ({reason}: {REASONS[reason]})"
                 yield from self.retry(update, why, now)
             return
         yield Hold(update.update_id)
         self._run.turns.close(update.update_id)
         self._failures.end_row()
+        self._run.has_evaluator |= not is_of_site
         weights = {name: array.copy() for name, array in update.tensors.items()}
         yield from self.make(weights, [UpdateRecord.of(update, 0)], now)
 

@@ -10,6 +10,7 @@ from fluffle.aggregator.coordinator.handlers.evaluations import EvaluationHandle
 from fluffle.aggregator.coordinator.handlers.publishing import ModelPublisher
 from fluffle.aggregator.coordinator.refusal_messages import why_fewer_versions, why_too_few_sites
 from fluffle.aggregator.coordinator.run_state import RunState
+from fluffle.schemas.metrics.site_metrics import is_mean
 
 
 class RunEnd:
@@ -44,7 +45,7 @@ class RunEnd:
         run.turns.stop()
         if has_model:
             yield self._publisher.publish_final()
-        if has_model and not self._evaluations.has_final_results():
+        if has_model and not self._has_results(now):
             run.timers.wait_for_evaluation(now)
         else:
             yield from self._complete()
@@ -97,15 +98,24 @@ class RunEnd:
                 self._reason = reason
             if self._run.phase == "running":
                 yield from self.finish(*(self._reason if status == "failed" else reason), now)
-        if self._run.phase == "finishing" and self._evaluations.has_final_results():
+        if self._run.phase == "finishing" and self._has_results(now):
             yield from self._complete()
 
     def repeat_or_complete(self, now: float) -> Iterator[Effect]:
         """Publish the last version again, unless the wait for its results is over."""
-        if self._run.timers.waits_on(now):
+        if self._run.timers.waits_on(now) and not self._has_results(now):
             yield self._publisher.publish_final()
         else:
             yield from self._complete()
+
+    def _has_results(self, now: float) -> bool:
+        """If no evaluator has come, the sites' results are all that there will be."""
+        run, evaluations = self._run, self._evaluations
+        has_means = is_mean(evaluations.stopping.yardstick)
+        is_up_to_sites = (has_means or run.experiment.task.is_absent) and not run.has_evaluator
+        if is_up_to_sites and now >= run.timers.evaluator_due_at():
+            return evaluations.site_means.have_measured(run.version)
+        return evaluations.has_final_results()
 
     def _complete(self) -> Iterator[Effect]:
         self._run.phase = "done"

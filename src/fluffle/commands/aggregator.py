@@ -134,6 +134,10 @@ def aggregator(
             summary = summary_of(service)
             if outcome != "stopped" and not experiment.residents:
                 summary = _finish(run, summary, service.coordinator is not None, is_quiet=json)
+            elif outcome == "finished" and experiment.task.is_absent:
+                from fluffle.results.export import export
+
+                _log.info(f"the model is in {export(out, 'npz', None, None)}")
             elif outcome == "finished" and summary["lacks_test"]:
                 summary, _ = _saved(run, summary)
             if stay and outcome != "stopped":
@@ -146,7 +150,7 @@ def aggregator(
                 replica.close()
     found_finished = service.coordinator is None and outcome == "finished"
     _log.info("%s: %s", outcome, out)
-    if outcome == "finished" and experiment.has_letters:
+    if outcome == "finished" and experiment.has_letters and not experiment.task.is_absent:
         command = shell_command("study", "table", out)
         _log.info(f"For the best version's result at each site and validator: {command} --broker …")
     if found_finished:

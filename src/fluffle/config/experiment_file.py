@@ -30,6 +30,7 @@ from fluffle.schemas import Experiment, UserError
 from fluffle.schemas.other_names import hint_for, keys_for
 from fluffle.schemas.tables.aggregation import strategies, strategy_table
 from fluffle.schemas.tables.columns import DeclaredColumn
+from fluffle.schemas.tables.task_and_partition import NO_TASK
 
 _log = logging.getLogger(__name__)
 
@@ -94,12 +95,21 @@ def experiment_of(document: dict[str, Any], folder: Path, where: str) -> Experim
     read_device_files(document.get("devices"), folder)
     spell_names(document)
     _move_weight_decay(document, where)
+    _leave_task_to_sites(document)
     try:
         experiment = _validated(document)
     except ValidationError as error:
         raise UserError(f"{where}: {_explain(error.errors()[0], document)}") from None
     _check_optimizer(experiment.training.optimizer)
     return experiment
+
+
+def _leave_task_to_sites(document: dict[str, Any]) -> None:
+    """An experiment with sites that says nothing of a task has none, and no simulated clients."""
+    task, participation = document.get("task", {}), document.get("participation")
+    has_sites = isinstance(participation, dict) and participation.get("residents")
+    if has_sites and task in ({}, {"clients": 0}, {"name": NO_TASK}):
+        document["task"] = {"name": NO_TASK, "clients": 0}
 
 
 def _move_weight_decay(document: dict[str, Any], where: str) -> None:

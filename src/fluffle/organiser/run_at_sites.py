@@ -35,7 +35,8 @@ def check_can_lead(run: RunContext) -> None:
     experiment = run.experiment
     make_strategy(experiment, run.code, is_earlier=last_stage(run.folder).data.read_as is not None)
     transforms.check(experiment.update or (), run.code)
-    check_name(experiment.task.name)
+    if not experiment.task.is_absent:
+        check_name(experiment.task.name)
     check_table_sizes(experiment)
     check_helper_key(experiment)
     check_folder(run.folder)

@@ -110,10 +110,12 @@ def usual_format(folder: Path, places: SourcePaths) -> str:
     """Returns the format of the run's framework; Keras's if the task cannot be loaded."""
     from fluffle.worker.engines.runtime import configure
     from fluffle.worker.tasks.array_task import ArrayTask
-    from fluffle.worker.tasks.registry import task_class
+    from fluffle.worker.tasks.registry import get_local_task, task_class
     from fluffle.worker.tasks.torch.task import TorchTask
 
     with open_ledger(folder) as ledger:
+        if ledger.experiment.task.is_absent and get_local_task().task is None:
+            return "npz"
         configure(1, ledger.experiment.training.engine)
     with suppress(UserError), plan_of_run(folder, places) as plan:
         kind = task_class(plan.task.name, plan.code)

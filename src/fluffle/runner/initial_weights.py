@@ -74,6 +74,11 @@ def initial_weights(path: Path, experiment: Experiment, code: Path | None = None
         raise UserError(f"{option('initial')}: there is no file {path}")
     note_input(path)
     if names_adapter(path) or path.suffix in (*KERAS_FILES, *STATE_DICT_FILES):
+        if experiment.task.is_absent:
+            raise UserError(
+                f"{option('initial')}: reading {path} needs a task, but the experiment names none. "
+                "Save the weights with numpy.savez, or pass them to fl.join as weights=."
+            )
         return _from_framework(path, experiment, code or default_code_folder())
     try:
         if path.suffix == ".npz":

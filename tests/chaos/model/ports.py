@@ -23,6 +23,8 @@ Order = tuple[int, int, int, int]
 class FaultyAggregatorPort:
     """``AggregatorPort``."""
 
+    user = None
+
     def __init__(self, world: World) -> None:
         self.inner: EmbeddedAggregatorPort = world.broker.aggregator()
         self._world = world

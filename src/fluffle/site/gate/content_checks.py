@@ -79,7 +79,11 @@ class ContentChecker:
         except DecodeError as error:
             raise Withheld(f"not a message of Fluffle ({error})") from None
         cost: dict[str, object] = {}
-        if isinstance(message, ClientUpdate):
+        if isinstance(message, ClientUpdate) and message.sends == "initial":
+            plans = [plan for key, plan in self.plans.items() if key[0] == message.run.run_id]
+            if not (plans and all(map(self.policy.shares_first_weights, plans))):
+                raise Withheld("this site may not send the weights of version 0")
+        elif isinstance(message, ClientUpdate):
             cost, leaving = self._check_update(message)
             if leaving is not message:
                 lost = lost_version_in(envelope.headers)

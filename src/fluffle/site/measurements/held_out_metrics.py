@@ -13,7 +13,7 @@ from fluffle.schemas.metrics.site_metrics import ONE_SITE
 from fluffle.schemas.wire.auc_bins import AUC_BINS, AucBins
 from fluffle.schemas.wire.field_types import MAX_METRIC
 from fluffle.site.measurements.contribution import format_metric
-from fluffle.site.policy.rules import SitePolicy
+from fluffle.site.policy.rules import OpenPolicy, SitePolicy
 from fluffle.site.training_process.process import Interrupted
 from fluffle.site.training_process.protocol import RowMarks
 from fluffle.site.training_process.trainer_proxy import TrainerProxy
@@ -100,7 +100,9 @@ def shareable_evaluation(
     policy: SitePolicy,
 ) -> Evaluation | None:
     """Returns the message with a version's results; None if the site does not share them."""
-    if policy.evaluation is None or model.plan.task.holds_nothing_out:
+    if not policy.shares_results(model.plan) or model.plan.task.holds_nothing_out:
+        return None
+    if isinstance(policy, OpenPolicy) and not measured.metrics:  # nobody has asked for any
         return None
     evaluation = evaluation_of(model, ONE_SITE + site, measured.metrics, measured.examples)
     why = measured.overlap or policy.objection_to_evaluation(measured.patients)

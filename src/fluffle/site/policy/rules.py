@@ -211,6 +211,10 @@ class SharedEvaluation(AllowedNames):
         return self
 
 
+#: What a site without a policy file shares.
+ALL_RESULTS = SharedEvaluation(min_examples=0)
+
+
 class SharedStatistics(AllowedNames):
     """The columns whose statistics may be sent."""
 
@@ -479,6 +483,14 @@ class SitePolicy(Table):
             "in [statistics]"
         )
 
+    def shares_results(self, plan: Plan) -> bool:
+        """Returns whether metrics of held-out examples are meant to be sent in this run."""
+        return self.evaluation is not None
+
+    def shares_first_weights(self, plan: Plan) -> bool:
+        """Returns False, because first weights can depend on the data, and pass no check."""
+        return False
+
     def objection_to_evaluation(self, patients: int) -> str:
         """Returns the reason why no metrics of so many held-out patients may be sent, or ""."""
         if self.evaluation is None:
@@ -537,6 +549,18 @@ class OpenPolicy(SitePolicy):
     def objection_to(self, plan: Plan) -> str:
         """Returns "", because this policy allows every plan."""
         return ""
+
+    def shares_results(self, plan: Plan) -> bool:
+        """Exact results would show a part of what the plan's noise or masks hide."""
+        return self.evaluation is not None and not _hides_data(plan)
+
+    def shares_first_weights(self, plan: Plan) -> bool:
+        """Returns whether the site may make version 0."""
+        return not _hides_data(plan)
+
+
+def _hides_data(plan: Plan) -> bool:
+    return bool(plan.dp_sgd or plan.why_states_stay)
 
 
 def _matches(name: str, patterns: Iterable[str]) -> bool:

@@ -137,11 +137,13 @@ class Eligibility:
     def _objection_to(self, model: GlobalModel) -> str:
         """Returns why the aggregator or the policy would stop this site's updates, or ""."""
         user = self._gate.user
-        if model.plan.identity == "broker" and user not in (None, self._client):
+        newest = self._gate.newest_model()
+        allowed = (None, self._client, newest.user_id if newest else None)
+        if model.plan.identity == "broker" and user not in allowed:
             return (
-                "a site must connect to the broker as the user with the site's name, "
-                f"but this site connects as {user!r}. Write the user {self._client} into the "
-                "broker's URL."
+                "a site must connect to the broker as the user with the site's name, or as the "
+                f"aggregator's user, but this site connects as {user!r}. Write the user "
+                f"{self._client} into the broker's URL."
             )
         if model.plan.keeps_with_server and model.state_of(self._client) is None:
             return (

@@ -10,7 +10,7 @@ from typing import Any
 from fluffle.base.errors import describe, reraise_if_fatal
 from fluffle.base.sizes import human_bytes
 from fluffle.broker import Envelope
-from fluffle.schemas import Assignment, GlobalModel, Message, RunStamp, UserError
+from fluffle.schemas import Assignment, GlobalModel, Message, Plan, RunStamp, UserError
 from fluffle.schemas.decoded_headers import ModelHeaders
 from fluffle.schemas.messages import site_update_id
 from fluffle.schemas.weights.rounded_model import as_received
@@ -30,6 +30,7 @@ from fluffle.site.service.when_to_train import (
     needs_training,
 )
 from fluffle.site.training_process.process import ChildLost, Interrupted, NotStarted, TaskFailed
+from fluffle.site.training_process.trainer_proxy import TrainerProxy
 from fluffle.worker.services.turn import (
     Action,
     AwaitModel,
@@ -39,7 +40,7 @@ from fluffle.worker.services.turn import (
     drive_turn,
     turn_actions,
 )
-from fluffle.worker.services.turn_answers import failed_update
+from fluffle.worker.services.turn_answers import failed_update, initial_update
 
 _log = logging.getLogger(__name__)
 
@@ -106,6 +107,10 @@ class Participation:
 
     def needs_training(self, model: GlobalModel, headers: ModelHeaders) -> bool:
         """Returns whether the site owes an answer to this model."""
+        if model.asks_for_weights:
+            # The first request is for the evaluator, which needs a task.
+            is_asked = model.attempt > 0 or model.plan.task.is_absent
+            return is_asked and self._gate.policy.shares_first_weights(model.plan)
         self._answered = last_answered(self._site.client, model, headers, self._answered)
         sent = self._last_sent
         pending = sent if sent and sent.turn.assignment_id in self.contribution.open else None
@@ -129,6 +134,9 @@ class Participation:
             self._site.keep_failure("loading", error)
             self._report_failure(turn, load_failure_reason(error))
             raise CannotLoad(describe(error)) from error
+        if model.asks_for_weights:
+            self._send_first_weights(turn, own.plan)
+            return True
         started = time.perf_counter()
         withheld = self.contribution.withheld
         training: SiteTraining
@@ -160,6 +168,16 @@ class Participation:
     def count_received(self) -> None:
         """Add the models that have arrived to the contribution."""
         self.contribution.bytes_down += self._site.take_received()
+
+    def _send_first_weights(self, turn: Assignment, plan: Plan) -> None:
+        try:
+            weights = TrainerProxy(self._site.task, plan).initial()
+        except TaskFailed as error:
+            self._handle_failure(turn, error)
+            return
+        update = initial_update(Assignment.to_initialise(turn.run, plan), turn.client, weights)
+        self._site.shutdown.submit(Envelope.of(update))
+        _log.info("sent first weights, because the run has no version 0 yet")
 
     def _train(self, step: TrainClient) -> SiteTraining:
         self.count_received()
