@@ -30,6 +30,7 @@ PARTS = {
         "stopped": ("Stopped",),
         "user_error": ("UserError",),
     },
+    "Your own loop": {"own_loop": ("join", "Federation", "Model")},
     "Sweeps": {"sweeps": ("sweep", "Sweep", "SweepStopped"), "search": ("Range", "Halving")},
     "Tasks": {
         "task": ("Task", "Examples"),

@@ -34,6 +34,7 @@ PUBLIC = {
         "Experiment",
         "Halving",
     ),
+    *("Federation", "Model", "join"),
     *("Held", "Order", "Phase", "Selection", "Trigger", "over_all"),
     *("Encoding", "StudyTable", "language_task", "read_frame", "read_inputs"),
     *(

@@ -13,6 +13,8 @@ NAMES_BY_EXAMPLE = {
 }
 #: test_public_names_extras.py runs these.
 WITH_EXTRAS = [example for example in NAMES_BY_EXAMPLE if example.startswith(("torch", "hub"))]
+#: tests/integration/test_join.py runs this one.
+WITH_BROKER = "own_loop"
 
 
 def code_of(example: str) -> str:

@@ -96,6 +96,7 @@ NOT_RUN = {
     ("docs/organiser.md", "docker compose"): COMPOSE,
     ("docs/troubleshooting.md", "fluffle broker users"): "tests/broker/test_users.py",
     ("docs/protocol.md", "fluffle aggregator"): "tests/integration/test_protocol.py",
+    ("docs/join.md", "fluffle aggregator"): "tests/integration/test_join.py",
     ("docs/scans.md", "fluffle init"): "tests/integration/test_scans_extras.py",
     ("docs/papers.md", "fluffle study"): "tests/integration/test_paper.py, with fewer runs",
     ("docs/papers.md", "fluffle sweep"): "tests/sweeps/test_folds.py, with invented patients",

@@ -13,6 +13,7 @@ import fluffle as fl
 from tests.docs import public_names
 from tests.documentation.api_examples import (
     NAMES_BY_EXAMPLE,
+    WITH_BROKER,
     WITH_EXTRAS,
     check_docstring,
     check_output,
@@ -73,7 +74,9 @@ def test_the_example_in_a_docstring_runs(
 
 @pytest.mark.slow
 @pytest.mark.tensorflow
-@pytest.mark.parametrize("example", [one for one in NAMES_BY_EXAMPLE if one not in WITH_EXTRAS])
+@pytest.mark.parametrize(
+    "example", [one for one in NAMES_BY_EXAMPLE if one not in (*WITH_EXTRAS, WITH_BROKER)]
+)
 @pytest.mark.usefixtures("no_warning")
 def test_the_example_prints_what_its_comments_say(
     example: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

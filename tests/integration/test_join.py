@@ -6,14 +6,19 @@ import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+from functools import partial
 from pathlib import Path
 
 import numpy as np
+import pika
 import pytest
 
 import fluffle as fl
 from fluffle.aggregator.ledger.facts.history import history
 from fluffle.aggregator.ledger.view import open_ledger
+from fluffle.broker.topology import EVENTS, Topology
+from fluffle.helper.ledger import HelperLedger
+from tests.documentation.api_examples import WITH_BROKER, check_output
 from tests.integration.processes import PATIENCE_S, verified, wait_until
 from tests.proxy import Proxy
 
@@ -94,6 +99,47 @@ def test_the_programs_of_the_manual_learn_without_a_framework(centre):
     assert centre.summary()["versions"] == 20
     learnt = np.load(centre.out / "model.npz")["trainable/w"]
     np.testing.assert_allclose(learnt, [2, -1], atol=0.1)
+
+
+def test_the_example_of_the_reference_runs(centre, monkeypatch):
+    monkeypatch.setenv("FLUFFLE_BROKER", centre.url)
+    centre.federation = "fluffle"
+    centre.lead(sites=("shop-7",))
+    check_output(WITH_BROKER)
+    centre.summary()
+
+
+def test_a_long_training_is_reported(centre):
+    centre.lead()
+    topology = Topology(centre.federation)
+    connection = pika.BlockingConnection(pika.URLParameters(centre.url))
+    with closing(connection), centre.join() as federation:
+        next(federation)
+        channel = connection.channel()
+        queue = channel.queue_declare("", exclusive=True).method.queue
+        channel.queue_bind(queue, topology.submit, EVENTS)
+        events = channel.consume(queue, auto_ack=True, inactivity_timeout=PATIENCE_S)
+        assert any(properties.headers["kind"] == "training" for _, properties, _ in events)
+
+
+@pytest.mark.nightly
+def test_masked_updates_give_the_mean(centre):
+    with closing(HelperLedger(centre.folder / "helper")) as ledger:
+        key = f'secure_aggregation.helper_key = "{ledger.public}"\nadmission.norm_factor = 0'
+    np.savez(centre.folder / "first.npz", w=np.zeros(2, np.float32))
+    initial = "--initial", centre.folder / "first.npz"
+    centre.lead(*ROUNDS, sites="abc", tables=key, versions=1, more=initial)
+    where = "--broker", centre.url, "--federation", centre.federation
+    file = centre.folder / "experiment.toml"
+    centre.start("helper", file, *where, "--out", centre.folder / "helper")
+
+    def client(name, step):
+        with centre.join(name) as federation:
+            return add(federation, step)
+
+    steps = {"a": 0.1, "b": 0.2, "c": 0.6}
+    for result in in_parallel(*(partial(client, *one) for one in steps.items())):
+        np.testing.assert_allclose(result.weights["w"], 0.3, atol=1e-3)
 
 
 def test_mistakes_in_the_loop_are_named_and_spoil_nothing(centre):

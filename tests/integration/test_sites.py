@@ -23,7 +23,7 @@ from fluffle.aggregator.ledger.weights_store import WeightsStore
 from fluffle.broker.admin.permissions import site_rights
 from fluffle.broker.rabbitmq.amqp import message_properties
 from fluffle.broker.topology import EVENTS, UPDATES, Topology
-from fluffle.schemas import ClientFailed, ClientUpdate, Event, decode
+from fluffle.schemas import ClientFailed, ClientUpdate, Evaluation, Event, decode
 from fluffle.schemas.tensors import spec
 from tests.integration.endings import refused
 from tests.integration.processes import PATIENCE_S, Start, Started, verified, version
@@ -248,7 +248,7 @@ def one_version(place: Federation, over: threading.Event) -> None:
 
 
 def check_what_was_sent(place: Federation, messages: list[tuple[str, bytes, str]]) -> None:
-    """Updates of the model's shape, failures, events; not one sample of anybody's data."""
+    """Updates of the model's shape, failures, events, metrics; not one sample of anybody's data."""
     rows = set().union(*(samples(place.folder / name) for name in SITES))
     assert len(rows) > 50_000
     model: Any = None
@@ -258,15 +258,15 @@ def check_what_was_sent(place: Federation, messages: list[tuple[str, bytes, str]
         kinds.add((user in SITES, type(message)))
         assert str(place.folder) not in body.decode("latin-1") + properties
         if user in SITES:
-            assert isinstance(message, ClientUpdate | ClientFailed | Event)
-            assert message.worker == user
+            assert isinstance(message, ClientUpdate | ClientFailed | Event | Evaluation)
+            assert message.worker.removeprefix("site:") == user
             assert not appears_in(body, rows), f"data of {user} were sent"
         if isinstance(message, ClientUpdate):
             model = model or spec(message.tensors)
             assert spec(message.tensors) == model
             assert len(body) < sum(a.nbytes for a in message.tensors.values()) + 2000
             assert set(message.metrics) <= {"accuracy", "loss"}
-    assert {(True, ClientUpdate), (True, Event), (False, ClientUpdate)} <= kinds
+    assert {(True, ClientUpdate), (True, Event), (False, Evaluation)} <= kinds
     planted = next(iter(rows))
     assert appears_in(b"..." + planted + b"...", rows), "the search finds nothing at all"
 
@@ -287,7 +287,7 @@ def test_sites_that_are_refused_say_why(places: Federation) -> None:
         "refused the user 'person-0'": places.site(
             "person-0", url=places.url("person-0", "s3cret")
         ),
-        "this site connects as 'fluffle'": places.site("person-2", url=places.node.url),
+        "this site connects as 'person-9'": places.site("person-2", url=places.url("person-9")),
         "RabbitMQ refused a permission that Fluffle needs": places.site("person-1"),
         "may not use this virtual host": places.site("person-0", url=elsewhere, data="person-3"),
     }

@@ -42,14 +42,14 @@ NOT_SAVED = {
         _is_endless""",
     "Archive": "_durable _epoch _file _folder _segments _size",
     "Coordinator": "experiment run plan plugins liveness roster rest",
-    "RunState": "experiment strategy stamp plan is_masked rest",
+    "RunState": "experiment strategy stamp plan is_masked rest has_evaluator",
     "ModelPublisher": "",
     "Attempts": "",
     "PartialCheckpoints": "one_per_client",
     # The data of a simulation never change.
     "EvaluationHandler": "site_means _strategy_listens _compared_from _evaluated",
     "RunEnd": "_is_shortened",
-    "InitialVersion": "_failed_workers",
+    "InitialVersion": "_failed_workers _asks_sites",
     # A simulation has no workers.
     "Workers": "_workers _return_until",
     "Dispatcher": """adds_noise finished look_at queue _experiment _is_cohort _may_speculate

@@ -37,6 +37,8 @@ def why_not_from_sites(experiment: Experiment) -> str:
         return "noise and masks would not cover what its weights show of its data"
     if (strategy := experiment.aggregation.strategy) in ROBUST:
         return f"{strategy} trusts no single site"
+    if experiment.participation.trusted_users is not None:
+        return "participation.trusted_users names those who may"
     return ""
 
 

@@ -242,6 +242,9 @@ def join(
         federation: The prefix of the run's queues.
         connect_timeout: For how many seconds to try the first connection. Default: no limit.
 
+    Returns:
+        The object to loop over. It connects when the ``with`` block begins.
+
     Raises:
         UserError: If the name or the weights cannot be used, or if the broker refuses you.
     """

@@ -1,0 +1,72 @@
+"""When sites stand in for an evaluator: for version 0, and at the end of a run."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from fluffle.aggregator.coordinator.timers import EVALUATOR_WAIT_S, FINAL_AGAIN_S
+from fluffle.broker import Envelope
+from fluffle.schemas import Assignment, Event, Plan
+from fluffle.worker.services.turn_answers import initial_update
+from tests.aggregator.scripted_sites import MODEL, SiteFederation
+
+NO_TASK = {"name": "none"}
+
+
+def makes_version_0(run, site="a", user="a"):
+    turn = Assignment.to_initialise(run.coordinator.run, Plan.of(run.experiment, "delta"))
+    run.worker.submit(replace(Envelope.of(initial_update(turn, site, MODEL)), user_id=user))
+    run.settle()
+    return run.coordinator.phase == "running"
+
+
+def hear_evaluator(run):
+    run.worker.emit(Envelope.of(Event(run=run.coordinator.run, kind="evaluating", worker="e")))
+    run.settle()
+
+
+def test_without_a_task_a_listed_site_makes_version_0_in_its_own_name(tmp_path):
+    run = SiteFederation(tmp_path, "ab", initial=None, identity="broker", task=NO_TASK)
+    assert not makes_version_0(run, user="b")
+    assert makes_version_0(run)
+
+
+@pytest.mark.parametrize("has_evaluator", [False, True])
+def test_with_a_task_the_evaluator_comes_first(tmp_path, has_evaluator):
+    run = SiteFederation(tmp_path, "ab", initial=None)
+    if has_evaluator:
+        hear_evaluator(run)
+    assert not makes_version_0(run)
+    run.wait(EVALUATOR_WAIT_S)
+    assert makes_version_0(run) != has_evaluator
+
+
+@pytest.mark.parametrize(
+    "tables",
+    [
+        {"update": [{"kind": "clip", "norm": 1.0}, {"kind": "noise", "std": 1.0}]},
+        {"dp_sgd": {"epsilon": 1.0, "clip_norm": 1.0}},
+        {"aggregation": {"strategy": "median"}},
+        {"participation": {"trusted_users": ["centre"], "identity": "broker"}},
+    ],
+)
+def test_no_site_makes_version_0_of_a_protected_run(tmp_path, tables, said):
+    run = SiteFederation(tmp_path, "abc", initial=None, task=NO_TASK, **tables)
+    run.wait(EVALUATOR_WAIT_S)
+    assert not makes_version_0(run)
+    assert any("no site may make" in line and "--initial" in line for line in said)
+
+
+@pytest.mark.parametrize("has_evaluator", [False, True])
+def test_the_end_waits_for_no_site_that_has_left_and_no_unknown_evaluator(tmp_path, has_evaluator):
+    run = SiteFederation(tmp_path, "a", experiment={"versions": 1}, evaluation={"every_updates": 1})
+    if has_evaluator:
+        hear_evaluator(run)
+    run.share("a", loss=1.0)
+    run.train("a")
+    run.wait(EVALUATOR_WAIT_S + FINAL_AGAIN_S)
+    assert run.coordinator.phase == "finishing"
+    run.tell("a", "left")
+    assert run.coordinator.phase == ("finishing" if has_evaluator else "done")
