@@ -89,7 +89,8 @@ groups:
       - alert: FluffleSiteIsSilent
         expr: >-
           (time() - fluffle_site_last_seen_timestamp_seconds > 86400
-          unless on (instance) fluffle_run_finished == 1)
+          unless on (instance) fluffle_run_finished == 1
+          unless on (instance) fluffle_run_rests == 1)
           * on (instance) group_left (run_id, federation) fluffle_run_info
         labels: {severity: info}
         annotations:

@@ -11,6 +11,9 @@ from collections.abc import Iterator, Sequence
 
 from fluffle.aggregator.coordinator.effects import RecordNewData, ResumeState, UpdateRecord
 
+#: The source of all evaluators. Unlike a site's editions, theirs do not begin with 0.
+OF_EVALUATOR = "rows:evaluator"
+
 
 class DataChanges:
     """The newest edition that each *source* has named: a site's updates, its events, its results,
@@ -48,10 +51,11 @@ class DataChanges:
 
     def note(self, source: str, edition: int | None, version: int) -> list[RecordNewData]:
         """If the edition is new, compare only the versions from this one on."""
-        if edition is None or not self._is_new(source, edition):
+        is_first = source == OF_EVALUATOR and source not in self._editions
+        if edition is None or not (is_first or self._is_new(source, edition)):
             return []
         self._editions[source] = edition
-        self.compared_from = max(self.compared_from, version)
+        self.compared_from = max(self.compared_from, 0 if is_first else version)
         return [RecordNewData(dict(self._editions), self.compared_from)]
 
     def _is_new(self, source: str, edition: int | None) -> bool:

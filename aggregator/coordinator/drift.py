@@ -5,8 +5,7 @@ as at the run's start. But anybody can claim that its data have changed, so the 
 little. With the default ``admission.norm_factor``, a site with changed data may send:
 
 - three times the length of the run's first updates;
-- the *reach*, if its training loss has risen too, or if it reports none. The reach is ten times
-  that length, or three times the model's, because new data can reverse a model;
+- the ``reach``, if its training loss has risen too, or if it reports none;
 - ten times the reach, if most sites are too long at the same time.
 
 Such an update moves the model away from the other sites. So all may then send three times the
@@ -20,7 +19,7 @@ from collections.abc import Collection, Iterable
 from fluffle.aggregator.coordinator.buffer import Buffer
 from fluffle.aggregator.coordinator.data_changes import DataChanges
 from fluffle.aggregator.coordinator.effects import UpdateRecord
-from fluffle.aggregator.coordinator.outliers import OutlierDetector
+from fluffle.aggregator.coordinator.outliers import OutlierDetector, reach
 from fluffle.schemas import Experiment
 
 #: A loss has risen if it has grown by this part of itself.
@@ -37,7 +36,7 @@ class Drift:
         changes: DataChanges,
         known: Iterable[UpdateRecord],
     ) -> None:
-        self._widening = experiment.admission.norm_factor / 100
+        self._factor = experiment.admission.norm_factor
         self._everybody = experiment.everybody
         self._outliers = outliers
         self._changes = changes
@@ -55,12 +54,12 @@ class Drift:
         is_common = 2 * len({update.client, *shut_out}) > self._everybody
         for group in self._outliers.long_groups(update, buffer.model):
             first, model, longest = self._outliers.lengths(group, buffer)
-            reach = self._widening * max(10 * first, 3 * model)
-            limit = min(3 * longest, 10 * reach)
+            far = self._factor * reach(first, model)
+            limit = min(3 * longest, 10 * far)
             if has_changed and self._fits_worse(update):
-                limit = max(limit, 10 * reach if is_common else reach)
+                limit = max(limit, 10 * far if is_common else far)
             elif has_changed:
-                limit = max(limit, reach if is_common else self._widening * 3 * first)
+                limit = max(limit, far if is_common else 0.03 * self._factor * first)
             if update.norms[group] > limit:
                 return False
         return True

@@ -7,7 +7,7 @@ expected length is the larger of:
 - the median of the updates in the last ``VERSIONS`` versions;
 - the median of the other clients' first updates. Updates shrink as a model converges, but not
   those of a client that is slow or new. For a client that has counted in the last versions, this
-  number is at most the longest update in them.
+  number is at most the longest update in them. For a site, it allows no more than the ``reach``.
 
 Rejected first updates are compared too, so one very short update cannot shut out all others.
 If the sites' data change, ``drift`` admits longer updates.
@@ -37,6 +37,7 @@ from fluffle.base.checkpoint_fields import saved_fields
 from fluffle.schemas import Tensors
 from fluffle.schemas.settings import AdmissionTable
 from fluffle.schemas.tensors import LIMIT
+from fluffle.schemas.wire.field_types import is_site
 
 #: The median covers the updates of the last ``VERSIONS`` versions. With fewer than ``ENOUGH``
 #: updates, it can raise a limit, but sets none.
@@ -141,7 +142,7 @@ class OutlierDetector:
         return others > 1 or self._has_enough(group)
 
     def _limit(self, update: UpdateRecord, group: str, scale: float) -> float:
-        limit = self._table.norm_factor * self._expected_length(update, group)
+        limit = self._table.norm_factor * self._expected_length(update, group, scale)
         if self._has_values(group):
             limit *= sqrt(1 + update.staleness)
         if self._has_enough(group) and (limit or scale):
@@ -150,7 +151,7 @@ class OutlierDetector:
         # Updates that have counted may add up to a rounding error, so they are a unit too.
         return min(limit or inf, _AT_FIRST * (max(scale, self._median(group)) or 1.0))
 
-    def _expected_length(self, update: UpdateRecord, group: str) -> float:
+    def _expected_length(self, update: UpdateRecord, group: str, scale: float) -> float:
         """Returns infinity if there is nothing to compare."""
         has_enough = self._has_enough(group)
         recent = self._median(group)
@@ -161,8 +162,11 @@ class OutlierDetector:
             at_first = max(at_first, _usual_length(fresh, group, update.examples))
         if not at_first:
             return recent if has_enough else inf
+        most = reach(at_first, scale)
         if has_enough and any(update.client in clients for clients in self._clients):
             at_first = min(at_first, float(self._column(group).max()))
+        if has_enough and is_site(update.client):
+            at_first = min(at_first, most)
         return max(at_first, recent)
 
     def _has_values(self, group: str) -> bool:
@@ -198,6 +202,15 @@ class OutlierDetector:
 
     def _column(self, name: str) -> Sum:
         return np.concatenate([np.zeros(0), *(v[name] for v in self._versions if name in v)])
+
+
+def reach(first: float, model: float) -> float:
+    """Returns how far unknown data may move a model, for each unit of ``admission.norm_factor``.
+
+    With the default, this is ten times the length of a first update, or three times that of the
+    model, because new data can reverse a model.
+    """
+    return max(0.1 * first, 0.03 * model)
 
 
 def _usual_length(updates: Iterable[UpdateRecord], group: str, examples: int) -> float:

@@ -23,7 +23,7 @@ _MODELS = ("model", "best", "last", "*trained", "shared*", "version-*", "*-of-cl
 _OF_MODELS = (".keras", ".safetensors", ".npz", ".savedmodel", ".names.json", ".encoding.json")
 _OTHERS = (
     *(model + ending for model in _MODELS for ending in (*_OF_MODELS, "-adapter")),
-    *("adapter", "model.txt", "*.partial*", "live.tmp", ".link"),
+    *("adapter", "model.txt", "*.partial*", "live.tmp", ".link", "current", ".current"),
     *("metrics.csv", "metrics.jsonl", "runs.csv", "table.csv", "report", "study-figures"),
     *("tuning", "*seed=*", ".lock", ".locks", ".*.lock", ".*.new", ".*.old", "lost+found"),
 )

@@ -18,6 +18,8 @@ JOINS = 8
 #: are kept only as far as they fit into this many bytes, beside this many other files.
 _REPLICATED_BYTES = 512 * MIB
 _OTHER_FILES = 12
+#: Even an endless run makes hardly more.
+_MOST_VERSIONS = 10_000_000
 
 
 def keeps_older_versions(experiment: Experiment) -> bool:
@@ -30,7 +32,8 @@ def max_older_versions(experiment: Experiment) -> int:
     """Returns about how many older versions a run keeps at its end."""
     if not keeps_older_versions(experiment):
         return 0
-    return experiment.experiment.versions.bit_length() + min(JOINS, len(experiment.residents))
+    versions = min(experiment.experiment.versions, _MOST_VERSIONS)
+    return versions.bit_length() + min(JOINS, len(experiment.residents))
 
 
 def log_spaced_versions(newest: int) -> list[int]:

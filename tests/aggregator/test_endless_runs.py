@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import json
 import sqlite3
 from contextlib import closing
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import pytest
 from pydantic import ValidationError
 
@@ -19,8 +21,9 @@ from fluffle.aggregator.ledger.summary import summarise
 from fluffle.aggregator.ledger.view import read_run_facts
 from fluffle.aggregator.verify import verify
 from fluffle.commands.status import folder_status
+from fluffle.runner.current_model import update_current
 from fluffle.schemas import Experiment
-from tests.aggregator.growing_sites import SLOPES, GrowingSites
+from tests.aggregator.growing_sites import SLOPES, WEIGHTS, GrowingSites
 
 DAY_S = 86_400.0
 SITES = {"task": {"clients": 0}, "participation": {"residents": ["north", "south"]}}
@@ -155,3 +158,23 @@ def test_pruning_bounds_the_ledger_and_changes_no_result(
     with closing(sqlite3.connect(pruned.folder / "ledger.sqlite")) as db, db:
         db.execute("DELETE FROM versions WHERE version = ?", (one.pruned.until,))
     assert "is missing" in verify(one)[0]
+
+
+@pytest.mark.slow
+def test_the_centre_follows_the_version_that_most_sites_use(tmp_path: Path) -> None:
+    run = GrowingSites(tmp_path, 3, task={"name": "absent.py:Shop"})
+
+    def follow() -> int:
+        run.service.pause()
+        update_current(tmp_path, run.experiment, tmp_path)
+        return int(json.loads((tmp_path / "current/version.json").read_text())["version"])
+
+    run.shops["shop-0"].fault = lambda fields: fields.update(version_in_use=0)
+    run.learn()
+    good = run.coordinator.version
+    assert follow() == good
+    assert np.array_equal(np.load(tmp_path / "current/model.npz")[WEIGHTS], run.weights)
+    run.shops["shop-1"].fault = lambda fields: fields.update(version_in_use=good)
+    run.append("shop-2", 2000, -SLOPES)
+    run.learn()
+    assert follow() == good < run.coordinator.version

@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 
+from fluffle.aggregator.ledger import pruning
 from fluffle.aggregator.ledger.change_capture import RecordingConnection
 from fluffle.aggregator.ledger.weights_store import StaleLeader
 from fluffle.aggregator.ledger.writer import Ledger
@@ -103,10 +104,10 @@ class Host:
         self.replica = Mortal(folder, open_log)
         self.ledger: Ledger | None = None
 
-    def lead(self) -> Ledger:
+    def lead(self, experiment: Experiment | None = None) -> Ledger:
         self.replica.lead()
         self.ledger = Ledger(self.folder, replica=self.replica)
-        self.ledger.open_run(Experiment(), "run", 1000)
+        self.ledger.open_run(experiment or Experiment(), "run", 1000)
         self.ledger.lead()
         if self.ledger.latest_version() < 0:
             self.ledger.make_version(made(0), {}, 0.0, keep=3)
@@ -335,3 +336,22 @@ def test_statements_touch_the_ledger_only(disk: Path) -> None:
 def newest(folder: Path) -> int:
     with closing(sqlite3.connect(folder / "ledger.sqlite")) as db:
         return int(db.execute("SELECT MAX(version) FROM versions").fetchone()[0])
+
+
+def test_a_copy_is_pruned_like_the_leaders_ledger(
+    host: Callable[[str], Host], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(pruning, "KEPT", 5)
+    sites = {"task": {"clients": 0}, "participation": {"residents": ["north"]}}
+    endless = Experiment(experiment={"versions": "endless"}, **sites)
+    leader, other = host("a"), host("b")
+    ledger = leader.lead(endless)
+    queue = list(range(1, 91))
+    while queue:
+        leader.count(queue)
+    kept = ledger.hashes(), ledger.count("updates"), ledger.pruned
+    assert len(ledger.hashes()) < 15
+    leader.die()
+    copy = other.lead(endless)
+    assert (copy.hashes(), copy.count("updates"), copy.pruned) == kept
+    assert verify(copy) == []

@@ -18,6 +18,7 @@ from fluffle.worker.engines.plan_cache import PlanCache
 from fluffle.worker.engines.registry import make_trainer
 from fluffle.worker.services.client_state_store import ClientStates
 from fluffle.worker.services.evaluations import evaluate_version, evaluation_of
+from fluffle.worker.services.evaluator_rows import EvaluatorRows
 from fluffle.worker.services.model_receiver import (
     ReceivedModel,
     iter_models,
@@ -128,6 +129,7 @@ class EvaluatorService(Service):
         self._on_evaluation = on_evaluation
         self._shutdown = Shutdown(port, "evaluation")
         self._trainers = PlanCache(make_trainer)
+        self._rows = EvaluatorRows()
         self._has_evaluated = False
 
     def _watch_models(self) -> None:
@@ -150,6 +152,7 @@ class EvaluatorService(Service):
             if number == 0 and not self._first_epoch and self._awaits_other_code(model):
                 continue
             if not cadence.knows(model):
+                self._rows = EvaluatorRows()
                 self._log_presence("%s joined run %s", self._id, model.run.run_id)
             if cadence.wants(model):
                 self._fetch_and_evaluate(received, cadence)
@@ -225,10 +228,11 @@ class EvaluatorService(Service):
         stop = self._shutdown.told.is_set
         state_of = partial(self._states.for_evaluation, model.run.run_id, stop=stop)
         try:
-            with reading_context(among_sites=model.plan.residents is not None):
+            with self._rows.of(model.plan, self._trainers.clear) as edition:
                 metrics, examples = evaluate_version(model, self._trainers.of(model.plan), state_of)
             seconds = time.perf_counter() - started
             evaluation = evaluation_of(model, self._id, metrics, examples, seconds)
+            evaluation = evaluation.model_copy(update={"data_edition": edition})
         except BaseException as error:
             reraise_if_fatal(error)
             if isinstance(error, OtherTask):

@@ -9,6 +9,7 @@ from fluffle.aggregator.coordinator.admission import (
     UpdateAdmission,
     first_reason,
 )
+from fluffle.aggregator.coordinator.data_changes import OF_EVALUATOR
 from fluffle.aggregator.coordinator.early_stopping import EarlyStopping
 from fluffle.aggregator.coordinator.effects import (
     Effect,
@@ -57,8 +58,8 @@ class EvaluationHandler:
             return None
         # A version that was evaluated already has its result from the earlier rows.
         first = max(evaluation.version, self._evaluated + 1)
-        source = EVALUATOR if site is None else evaluation.worker
-        yield from self._admission.changes.note(f"rows:{source}", evaluation.data_edition, first)
+        source = OF_EVALUATOR if site is None else f"rows:{evaluation.worker}"
+        yield from self._admission.changes.note(source, evaluation.data_edition, first)
         if site is not None:
             yield RecordSiteResult(site, evaluation)
             self.site_means.add(site, evaluation)

@@ -72,6 +72,7 @@ def aggregator(
     from fluffle.monitor.tracking import tracked, trackers
     from fluffle.organiser.run_at_sites import Federation, check_can_lead, summary_of
     from fluffle.organiser.studies.run_series import check_proposed
+    from fluffle.runner.current_model import following
     from fluffle.runner.initial_weights import (
         check_same_initial,
         initial_weights,
@@ -129,7 +130,7 @@ def aggregator(
         service = AggregatorService(run, port, replica=replica, observers=[metrics])
         metrics.service = service
         try:
-            with stop_on_signal(service.stop), tracked(service, followed):
+            with stop_on_signal(service.stop), tracked(service, followed), following(service, code):
                 outcome = service.run()
             summary = summary_of(service)
             if outcome != "stopped" and not experiment.residents:

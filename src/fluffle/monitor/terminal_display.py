@@ -193,6 +193,7 @@ class Display:
         buffered = now.buffer.size
         end = expected_end(experiment.experiment, now.version, service.elapsed_s)
         rates = self._pace.rates(time.monotonic(), end)
+        will_end = now.phase != "done" and end < ENDLESS
         of_quorum = f"of {experiment.quorum}" if experiment.aggregation.has_quorum else "updates"
         slots = f"{presence.workers} with {presence.slots} slots" if presence else ""
         return [
@@ -203,7 +204,7 @@ class Display:
             # Sites get no turns.
             *([("in flight", str(len(now.turns.open)))] if experiment.task.clients else []),
             ("buffer", f"{buffered} {of_quorum}"),
-            ("time left", _duration(rates.left_s) if rates and now.phase != "done" else "–"),
+            ("time left", _duration(rates.left_s) if rates and will_end else "–"),
         ]
 
 

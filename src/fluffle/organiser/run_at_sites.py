@@ -23,6 +23,7 @@ from fluffle.organiser.statistics.standardisation import with_scales
 from fluffle.organiser.studies.proposals import propose_to_late_sites
 from fluffle.results.model_loading import last_stage
 from fluffle.results.run_folders import check_folder, read_summary
+from fluffle.runner.current_model import following
 from fluffle.schemas import transforms
 from fluffle.schemas.tables.task_and_partition import TaskTable
 from fluffle.worker.tasks.registry import check_name
@@ -80,6 +81,6 @@ class Federation:
         with closing(broker.aggregator(run.folder)) as port:
             warn_if_too_short(run.experiment, port)
             service = AggregatorService(self.prepared(run), port)
-            with stop_on_signal(service.stop):
+            with stop_on_signal(service.stop), following(service, run.code):
                 service.run()
         return summary_of(service)

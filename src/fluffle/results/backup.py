@@ -27,8 +27,9 @@ from fluffle.schemas.wire.run_status import LIVE
 #: How many times to try to copy an active run.
 TRIES = 5
 #: Names that are not copied as files. The ledger is copied by SQLite. The other files are useless
-#: in a copy: a private RabbitMQ node's data, locks, logs, and SQLite's side files.
-_LEFT_OUT = ("rabbitmq", "logs", ".lock", LIVE, LEDGER, *SIDE_FILES, SEAL)
+#: in a copy: a private RabbitMQ node's data, locks, logs, exports, and SQLite's
+#: side files.
+_LEFT_OUT = ("rabbitmq", "logs", ".lock", "current", ".current", LIVE, LEDGER, *SIDE_FILES, SEAL)
 
 
 def back_up(folder: Path, to: Path, between: Callable[[], None] = lambda: None) -> int:

@@ -16,7 +16,7 @@ from fluffle.schemas import Experiment
 _log = logging.getLogger(__name__)
 
 #: With less free memory, a framework may not fit. Kubernetes would then end the aggregator, too.
-_LEAST_BYTES = GB
+LEAST_BYTES = GB
 
 
 def save_in_subprocess(folder: Path, experiment: Experiment, code: Path) -> bool:
@@ -26,7 +26,7 @@ def save_in_subprocess(folder: Path, experiment: Experiment, code: Path) -> bool
     release_memory()
     _, free = memory()
     try:
-        if free < _LEAST_BYTES:
+        if free < LEAST_BYTES:
             raise UserError(f"only {human_bytes(free)} of memory are free")
         _log.info("saving the model")
         call_in_subprocess(_save, experiment, code, str(folder))

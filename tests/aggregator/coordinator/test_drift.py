@@ -88,6 +88,20 @@ def test_a_broken_site_stays_out_whatever_it_claims(
     assert run.excess() < 1.2
 
 
+@pytest.mark.parametrize("is_new", [False, True])
+def test_the_drift_of_others_lets_no_nonsense_in(tmp_path: Path, is_new: bool) -> None:
+    run = GrowingSites(tmp_path, 4, experiment={"versions": 999})
+    broken = run.shops.pop("shop-0") if is_new else run.shops["shop-0"]
+    run.tell("shop-0", "left")
+    run.learn(35)
+    run.append("shop-1", 2000, -SLOPES)
+    run.learn(2)
+    run.shops["shop-0"] = broken
+    broken.fault = lambda fields: fields.update(delta=10 * SLOPES, data_edition=3)
+    run.learn(8)
+    assert too_long(run) == 8
+
+
 @pytest.mark.parametrize("restarts", [False, True])
 def test_best_and_patience_begin_again_with_new_data(tmp_path: Path, restarts: bool) -> None:
     run = GrowingSites(tmp_path, 3, experiment={"versions": 999, "patience": 8, "min_delta": 0.01})

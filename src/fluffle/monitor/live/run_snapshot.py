@@ -33,6 +33,7 @@ from fluffle.schemas import UserError
 from fluffle.schemas.messages import VALIDATION
 from fluffle.schemas.metrics.client_spread import CLIENT
 from fluffle.schemas.metrics.criterion import Criterion
+from fluffle.schemas.settings import ENDLESS
 from fluffle.schemas.wire.rejection_reasons import REASONS as MEANINGS
 from fluffle.schemas.wire.run_status import LIVE, MAX_BYTES, RunStatus, parse_run_status
 
@@ -168,7 +169,7 @@ class RunReading:
             **({"of_minutes": settings.experiment.max_minutes} if by_time else {}),
             "changed_at": max(self._signature()[::2], default=0) / 1e9,
             "run_started": float(now.run_started),
-            "left_s": None if now.pace_s is None else now.pace_s * left,
+            "left_s": None if now.pace_s is None or left > ENDLESS / 2 else now.pace_s * left,
             "clients": settings.task.clients,
             "concurrency": settings.participation.concurrency,
             "trigger": settings.aggregation.trigger,

@@ -46,6 +46,7 @@ INPUTS = {
             header.attempt header.answered header.best_is_result
             header.best_follows header.best_version global-model.site_states header.resumed_from
             plan.sends plan.extras plan.bits plan.averaged_updates secure.max_value secure.scale
+            plan.endless header.failed
             request.subject request.run_id request.version request.model_sha256 request.protocol
         """,
         Authority.NO_EFFECT: """
