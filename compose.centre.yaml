@@ -36,10 +36,20 @@ services:
       - -ec
       - |
         install --owner rabbitmq --mode 400 /centre/broker.pem /centre/broker.key /tls
-        install --mode 644 /20-fluffle.conf /etc/rabbitmq/conf.d/
+        install -D --mode 644 /20-fluffle.conf /etc/rabbitmq/conf.d/20-fluffle.conf
+        cat > /etc/rabbitmq/conf.d/30-compose.conf << END
+        load_definitions = /definitions/definitions.json
+        listeners.ssl.default = 5671
+        ssl_options.certfile = /tls/broker.pem
+        ssl_options.keyfile = /tls/broker.key
+        ssl_options.verify = verify_none
+        ssl_options.fail_if_no_peer_cert = false
+        ssl_options.versions.1 = tlsv1.3
+        ssl_options.versions.2 = tlsv1.2
+        END
         exec docker-entrypoint.sh rabbitmq-server
     tmpfs: ["/tls:mode=755"]
-    ports:
+    ports: # 5672, without TLS, stays open to this machine only
       - ${CENTRE_ADDRESS:-127.0.0.1}:${CENTRE_PORT:-5671}:5671
     volumes:
       - type: bind
@@ -52,9 +62,6 @@ services:
         target: /centre/broker.key
         read_only: true
         bind: *must-exist
-    configs:
-      - source: centre.conf
-        target: /etc/rabbitmq/conf.d/40-centre.conf
 
   aggregator:
     <<: *lasting
@@ -113,14 +120,3 @@ services:
   dashboard: *lasting
   prometheus: *lasting
   grafana: *lasting
-
-configs:
-  centre.conf: # port 5672, without TLS, stays open to this machine only
-    content: |
-      listeners.ssl.default = 5671
-      ssl_options.certfile = /tls/broker.pem
-      ssl_options.keyfile = /tls/broker.key
-      ssl_options.verify = verify_none
-      ssl_options.fail_if_no_peer_cert = false
-      ssl_options.versions.1 = tlsv1.3
-      ssl_options.versions.2 = tlsv1.2

@@ -69,6 +69,7 @@ services:
       FLUFFLE_SIMULATE_DEVICES: ${FLUFFLE_SIMULATE_DEVICES:-1} # 0: ignore [devices]
     volumes: [worker-password:/password:ro, data:/data, *project]
     mem_limit: ${WORKER_MEMORY:-0} # 0: no limit
+    cgroup: host # to see a limit around all containers, which decides how many workers stand by
 
   # Makes the next model at a quorum or a timeout, and saves the last one. `up` resumes its run.
   aggregator:
@@ -119,7 +120,14 @@ services:
     image: ${RABBITMQ_IMAGE:-rabbitmq}:${RABBITMQ_TAG:-4-management}
     hostname: rabbitmq # part of the node's name, and so of the path of its data
     # RabbitMQ gets a copy of its settings, because its user may be unable to read the files of a clone.
-    command: sh -c 'install -m 644 /20-fluffle.conf /etc/rabbitmq/conf.d/ && exec docker-entrypoint.sh rabbitmq-server'
+    # They do not come as `configs`, which podman-compose ignores.
+    command:
+      - sh
+      - -ec
+      - |
+        install -D --mode 644 /20-fluffle.conf /etc/rabbitmq/conf.d/20-fluffle.conf
+        echo 'load_definitions = /definitions/definitions.json' > /etc/rabbitmq/conf.d/30-compose.conf
+        exec docker-entrypoint.sh rabbitmq-server
     init: true
     restart: on-failure:5
     attach: false # `docker compose logs rabbitmq` shows its messages
@@ -136,9 +144,7 @@ services:
       - definitions:/definitions:ro
       - admin-password:/passwords/admin:ro # for people who use the UI
       - worker-password:/passwords/worker:ro # for people who add hosts
-    configs:
-      - {source: rabbitmq.conf, target: /20-fluffle.conf}
-      - {source: compose.conf, target: /etc/rabbitmq/conf.d/30-compose.conf}
+      - ./broker/admin/rabbitmq.conf:/20-fluffle.conf:ro
     # This port opens when the users exist. rabbitmq-diagnostics takes too long on a busy machine.
     healthcheck:
       test: [CMD, bash, -c, ": < /dev/tcp/localhost/5672"]
@@ -249,10 +255,3 @@ volumes:
   broker: # queues and their messages
   data: # data sets, downloaded once, and the files through which workers share the machine
   metrics: # Prometheus's measurements
-
-configs:
-  rabbitmq.conf:
-    file: broker/admin/rabbitmq.conf
-  compose.conf:
-    content: |
-      load_definitions = /definitions/definitions.json

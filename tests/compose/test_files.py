@@ -43,6 +43,17 @@ def test_only_the_user_limits_memory(more, centre, monkeypatch):
     assert limits() == {"worker": 3 * 2**30, "evaluator": 3 * 2**30, "aggregator": 2**30}
 
 
+@pytest.mark.parametrize("more", [[], ["compose.gpu.yaml"], ["compose.centre.yaml"]])
+def test_no_service_has_configs_which_podman_compose_ignores(more, centre):
+    assert not any(
+        "configs" in one for one in services("compose.yaml", *more, profile="*").values()
+    )
+
+
+def test_workers_see_the_control_groups_around_their_containers():
+    assert services("compose.yaml")["worker"]["cgroup"] == "host"
+
+
 def test_mirrors_reach_the_build_the_workers_and_the_broker(tmp_path, monkeypatch):
     monkeypatch.delenv("PIP_INDEX_URL", raising=False)
     index = "https://mirror.example/simple"
