@@ -126,6 +126,8 @@ def test_nobody_is_root_and_nothing_can_be_written_but_volumes(
 def test_the_cluster_operators_pods_are_such_that_the_namespace_takes_them() -> None:
     made = build(KUBERNETES / "overlays" / "cluster-operator")
     (cluster,) = [one for one in made if one["kind"] == "RabbitmqCluster"]
+    single = pods(build(KUBERNETES / "overlays" / "single-node"))["rabbitmq"]
+    assert cluster["spec"]["image"] == single["containers"][0]["image"]  # not the operator's choice
     pod = cluster["spec"]["override"]["statefulSet"]["spec"]["template"]["spec"]
     # The rest of it is the operator's: what we say is what a pod may say
     as_pod = {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "rabbitmq"}, "spec": pod}

@@ -4,6 +4,8 @@ kind: RabbitmqCluster
 metadata:
   name: rabbitmq
 spec:
+  # Some of the operator's defaults refuse workers with few rights.
+  image: rabbitmq:4.3.6-management@sha256:8dd6e3570ddaa2ef82a6c3a8950e79c1f73893adfbdddbc374fc1f1ac8a0f5dd
   replicas: 3
   persistence: {storage: 10Gi}
   resources:
@@ -21,8 +23,7 @@ spec:
       disk_free_limit.absolute = 500MB
       raft.wal_max_size_bytes = 64000000
       load_definitions = /definitions/definitions.json
-    # What 4.3 reads for quorum queues. The operator's version decides which server runs, and older
-    # ones would not start with the key in additionalConfig.
+    # What 4.3 reads for quorum queues. Older servers would not start with it in additionalConfig.
     advancedConfig: |
       [{rabbit, [{quorum_wal_max_size_bytes, 64000000}]}].
   override:
