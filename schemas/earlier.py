@@ -38,7 +38,8 @@ def upgrade_tables(document: Mapping[str, Any]) -> Mapping[str, Any]:
         return document
     strategy = table.get("strategy")
     if strategy == "balanced":
-        return {**document, "aggregation": {"formula": 1, "running_statistics": "all", **table}}
+        table = {key: value for key, value in table.items() if key != "running_statistics"}
+        return {**document, "aggregation": {"formula": 1, **table}}
     if strategy == "paced":
         return {**document, "aggregation": {"formula": 1, **table}}
     if _OF_FIRST not in table:

@@ -232,6 +232,6 @@ def secure_plan(experiment: Experiment, own_key: str | None) -> SecurePlan | Non
         min_clients=table.min_clients,
         max_weight=table.max_weight,
         max_value=table.max_value,
-        scale=run_scale(table, experiment.quorum),
+        scale=run_scale(table, experiment.largest_sum),
         signed=True if table.signing_keys else None,
     )

@@ -27,18 +27,24 @@ from fluffle.schemas.table_base import (
 )
 from fluffle.schemas.tables.aggregation import (
     DEADLINE_S,
+    DEFAULT,
     ROBUST,
     Aggregation,
     CustomParameters,
 )
 from fluffle.schemas.tables.devices import DevicesTable
 from fluffle.schemas.tables.dp_sgd import DpSgdTable
-from fluffle.schemas.tables.participation import LONGEST_TURN_S, ParticipationTable
+from fluffle.schemas.tables.participation import (
+    LONGEST_TURN_S,
+    MAX_SITES,
+    ParticipationTable,
+    separation_of,
+)
 from fluffle.schemas.tables.privacy import PrivacyTable
 from fluffle.schemas.tables.secure_aggregation import SecureTable
 from fluffle.schemas.tables.task_and_partition import PartitionTable, TaskTable
 from fluffle.schemas.tables.training import TrainingTable, WeightsTable
-from fluffle.schemas.tables.update_steps import Bits, Cast, Quantise, Steps, rounding_to
+from fluffle.schemas.tables.update_steps import Bits, Cast, Noise, Quantise, Steps, rounding_to
 
 #: The keys of [experiment] with which an evaluation can end a run.
 BY_RESULTS = ("target_accuracy", "target_value", "patience")
@@ -205,7 +211,34 @@ class Settings(Table):
         if self.participation.mode == "cohort":
             wanted = self.sampled * self.participation.over_selection
             return min(self.task.clients, math.ceil(wanted - 1e-9))
-        return min(self.participation.concurrency or self.task.clients, self.task.clients)
+        most = self.task.clients
+        if self.has_grace and most:  # the clients of a round then pause together
+            most = max(1, most // separation_of(self.participation))
+        return min(self.participation.concurrency or most, most)
+
+    @property
+    def has_rounds(self) -> bool:
+        """Whether the run has the default strategy's rounds, in which late updates count."""
+        return self.aggregation.strategy == DEFAULT and self.participation.mode == "concurrent"
+
+    @property
+    def has_grace(self) -> bool:
+        """Whether these rounds end after a grace period, because no key says when they end."""
+        table = self.aggregation
+        return self.has_rounds and table.quorum is None and table.trigger == "updates"
+
+    @property
+    def counts_equally(self) -> bool:
+        """Whether the default strategy ignores sizes, because noise must hide each client."""
+        adds_noise = any(isinstance(step, Noise) for step in self.update or ())
+        return self.privacy is not None or (self.secure_aggregation is not None and adds_noise)
+
+    @property
+    def largest_sum(self) -> int:
+        """The largest number of masked updates in a version. It stays the same as sites join."""
+        if not self.has_rounds:
+            return self.quorum
+        return self.concurrency + (MAX_SITES if self.residents else 0)
 
     @property
     def simulates_devices(self) -> bool:
@@ -310,7 +343,7 @@ class Settings(Table):
             return 1
         if self.participation.mode == "cohort":
             return len(self.residents) or self.sampled
-        if self.secure_aggregation is not None:
+        if self.secure_aggregation is not None and not self.has_rounds:
             # The scale of masked values depends on the quorum, and must not change as sites join.
             return min(3, self.in_flight)
         return self.aggregation.default_quorum(self.in_flight)

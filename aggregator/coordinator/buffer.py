@@ -24,7 +24,7 @@ from fluffle.aggregator.strategies.base import (
     with_evaluations,
 )
 from fluffle.aggregator.strategies.extras import step_at
-from fluffle.aggregator.strategies.methods.balanced.strategy import without_sites
+from fluffle.aggregator.strategies.methods.balanced.strategy import has_delta_cache, without_sites
 from fluffle.aggregator.strategies.wrappers.secure_aggregation import Masked
 from fluffle.aggregator.triggers.base import Held
 from fluffle.base.checkpoint_fields import saved_fields
@@ -89,6 +89,11 @@ class Buffer:
         if self._summing is not None and self._state is not None and self._unsummed:
             self._state = self._summing.accept_all(self._state, self._unsummed)
             self._unsummed = []
+
+    @property
+    def remembers(self) -> bool:
+        """Whether a late client's last update stands in for it."""
+        return has_delta_cache(self._state or {})
 
     @property
     def size(self) -> int:

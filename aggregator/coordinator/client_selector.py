@@ -147,6 +147,10 @@ class Selector:
         """
         return self._arrival is None or self._arrival(client, now) <= now
 
+    def choose_anew(self) -> None:
+        """Note that clients may be chosen that the last choice had to leave out."""
+        self._nobody_until = -NEVER
+
     def mark_free(self, client: str) -> None:
         """Record that the client is no longer busy, so that the selection can choose the client
         again.

@@ -74,9 +74,9 @@ class CohortTurns(Turns):
         """A sampled cohort gets all its turns at once, so it ends with the last open one."""
         return self._sampled_version == version and not self.open
 
-    def note_contribution(self, update: ClientUpdate, published: int) -> None:
+    def note_contribution(self, update: ClientUpdate, version: int) -> None:
         """The update also fills its client's place in the cohort."""
-        super().note_contribution(update, published)
+        super().note_contribution(update, version)
         self._cohort[update.client] = True
 
     def take_back(self, client: str) -> None:

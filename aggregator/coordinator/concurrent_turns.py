@@ -6,6 +6,7 @@ from collections.abc import Callable, Container
 
 from fluffle.aggregator.coordinator.turns import Turns
 from fluffle.schemas import Assignment, ClientUpdate
+from fluffle.schemas.consistency.selection_and_trigger import UNIFORM
 
 
 class ConcurrentTurns(Turns):
@@ -33,7 +34,7 @@ class ConcurrentTurns(Turns):
         if waiting := len(self.between_rounds):
             taken.append(self.between_rounds)
         while len(self.open) + waiting < min(self._concurrency, able - self._count("paused")):
-            chosen = self._choose(version, now, *taken)
+            chosen = self._choose_in_turn(version, now, taken)
             if not chosen:
                 self._lacks_client = True
                 break
@@ -42,3 +43,18 @@ class ConcurrentTurns(Turns):
             else:
                 issued.append(self._open(chosen[0], version, now))
         return issued
+
+    def _choose_in_turn(self, version: int, now: float, taken: list[Container[str]]) -> list[str]:
+        """In rounds that sample clients, all that are there get a turn before any gets another. So
+        a slow client trains as often as a fast one.
+        """
+        experiment = self._experiment
+        is_sampled = experiment.has_rounds and self._concurrency < experiment.task.clients
+        if not (is_sampled and experiment.participation.selection == UNIFORM):
+            return self._choose(version, now, *taken)
+        if not (chosen := self._choose(version, now, *taken, self._had_turn)) and self._had_turn:
+            self._had_turn.clear()
+            self._selector.choose_anew()
+            chosen = self._choose(version, now, *taken)
+        self._had_turn.update(chosen)
+        return chosen

@@ -160,13 +160,15 @@ class Coordinator:
             takes_submodels=hasattr(strategy, "for_client"),
         )
         known = [*chain(checkpoint.firsts, *checkpoint.recent, checkpoint.buffered)]
-        self.straggler_wait = straggler_wait = StragglerWait(experiment, known)
+        self.straggler_wait = straggler_wait = StragglerWait(
+            experiment, known, lambda: state.buffer.remembers
+        )
         self.liveness = liveness = LivenessTracker(
             experiment, self.roster, HangDetector(known), checkpoint.failed_sites
         )
         self._failures = failures = FailedTrainings(experiment.concurrency)
         self.workers = workers = Workers()
-        self.rounds = rounds = Rounds(state, workers, known)
+        self.rounds = rounds = Rounds(state, workers, straggler_wait, checkpoint.buffered)
         self._dispatcher = dispatcher = Dispatcher(experiment, self.turns, workers, liveness.hangs)
         by_worker = WorkerFailures(self.turns, workers, dispatcher)
 
@@ -203,7 +205,6 @@ class Coordinator:
             state,
             admission,
             liveness,
-            straggler_wait,
             rounds,
             failures,
             failure_handler,
@@ -237,11 +238,6 @@ class Coordinator:
     def version(self) -> int:
         """The newest version."""
         return self._state.version
-
-    @property
-    def published(self) -> int:
-        """The version that clients train. Within a round, it is older than the newest one."""
-        return self._state.published
 
     @property
     def updates(self) -> int:
@@ -292,6 +288,7 @@ class Coordinator:
         if isinstance(update, ClientUpdate):
             self.turns.timeout.answered(update.update_id, now)
             self._dispatcher.answered(update, now)
+            self.workers.note_times(update)
         effects: Iterable[Effect]
         if isinstance(update, Evaluation):
             effects = self._on_evaluation(update, now)
@@ -344,13 +341,13 @@ class Coordinator:
 
     def on_report(self, client: str, now: float, pause_report: PauseReport | None) -> list[Effect]:
         """Handle a client's report that it is at work. pause_report: None if it does not tell."""
-        self.liveness.reports(client, self.published, now, pause_report)
+        self.liveness.reports(client, self.version, now, pause_report)
         return self._advance_after([], now)
 
     def on_joined(self, site: str, now: float) -> list[Effect]:
         """Handle a site that has accepted the run, or has started again."""
         has_answered = self._update_handler.has_answered(site)
-        self.liveness.joins(site, self.published, now, has_answered)
+        self.liveness.joins(site, self.version, now, has_answered)
         return self._advance_after([], now)
 
     def on_new_data(self, site: str, edition: int | None, now: float) -> list[Effect]:
@@ -364,7 +361,7 @@ class Coordinator:
 
     def on_left(self, site: str, now: float) -> list[Effect]:
         """Handle a site that stops."""
-        self.liveness.leaves(site, self.published)
+        self.liveness.leaves(site, self.version)
         self.evaluations.site_means.expect_no_more(site)
         return self._advance_after(self._end.after_evaluation(None, now), now)
 
@@ -418,7 +415,7 @@ class Coordinator:
         examples: how many it trains on; 0 if that is unknown.
         """
         after = math.nextafter(until, math.inf)  # other answers may come first at the same moment
-        self.liveness.works(client, self.published, after, limit=after)
+        self.liveness.works(client, self.version, after, limit=after)
         if examples:
             self.straggler_wait.note_examples(client, examples)
 

@@ -1,12 +1,10 @@
-"""Lets the clients of the default strategy start together, as long as waiting pays.
+"""Says whether a round has its quorum, and for whom it then still waits.
 
-A *round* begins when a version is published. A client that has answered waits for the next round.
-Meanwhile, versions are made at the quorum, but not published. A late client goes on, and its update
-counts when it arrives. A late site then starts at once, because a newer version is in its mailbox.
-
-A round first waits until two clients and half of the examples have answered, and while no worker's
-slot is idle. Then it has a *grace period*: it waits as long as the expected answers raise its
-examples per second. A deadline that the experiment sets ends it too.
+A round has its quorum when two clients and half of the examples have answered, and no further turn
+waits for a worker. Then it has a *grace period*: it waits as long as the expected answers raise its
+examples per second. A quorum or a trigger that the experiment sets replaces both. A late client
+goes on, and its update counts when it arrives. But if ``straggler_wait`` finds too many examples
+far behind, the round waits for them.
 
 A client that is not known to be at work is awaited only for ``PATIENCE`` times its usual duration.
 So nobody waits for the absent.
@@ -16,17 +14,17 @@ If you change a rule, extend the oracle in ``tests/aggregator/coordinator/test_r
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Sequence
 from itertools import chain
 from math import fsum, inf, nextafter
-from statistics import fmean, median
+from statistics import median
 from typing import NamedTuple
 
 from fluffle.aggregator.coordinator.effects import UpdateRecord
 from fluffle.aggregator.coordinator.run_state import RunState
+from fluffle.aggregator.coordinator.straggler_wait import StragglerWait
+from fluffle.aggregator.coordinator.version_decision import Reason, Wait
 from fluffle.aggregator.coordinator.workers import Workers
-from fluffle.aggregator.strategies.methods.balanced.round_step import has_round_step
-from fluffle.aggregator.strategies.methods.balanced.strategy import allows_rounds
 from fluffle.base.checkpoint_fields import saved_fields
 from fluffle.schemas import Assignment, ClientUpdate
 from fluffle.schemas.wire.field_types import is_site
@@ -34,13 +32,18 @@ from fluffle.schemas.wire.field_types import is_site
 PATIENCE = 3.0
 #: An expected answer is awaited for this multiple of its time in the round.
 SLACK = 1.3
+#: A client that has never answered is expected to be like so many of the last answers.
+_RECENT = 100
+#: A wait is judged again when this part of its clients has changed. Otherwise, the time of a round
+#: would grow with the square of its clients.
+_CHANGE = 1 / 32
 
 
-class Grace(NamedTuple):
-    """For whom a round waits, and when to ask again."""
+class Round(NamedTuple):
+    """The state of the open round."""
 
-    clients: Collection[str]
-    until: float
+    has_quorum: bool
+    wait: Wait | None = None
 
 
 class _Missing(NamedTuple):
@@ -49,146 +52,193 @@ class _Missing(NamedTuple):
     #: When its answer is expected, and until when it counts as present.
     due: float
     present_until: float
-    examples: float
     name: str
 
 
 class Rounds:
-    """Knows who has answered in the present round, and how long each client usually needs."""
+    """Knows how long each client usually needs, and when it has begun."""
 
     SAVED = saved_fields(
-        "_opened", "_answered", "_answered_at", "_has_fresh", "_queue_moved_at", "_began",
-        "_usual_s", "_examples",
+        "_opened", "_answered_at", "_has_fresh", "_queue_moved_at", "_began", "_usual_s",
+        "_recent_s", "_judged", _answered=None, _examples=None,
     )  # fmt: skip
 
-    def __init__(self, run: RunState, workers: Workers, known: Iterable[UpdateRecord]) -> None:
+    def __init__(
+        self,
+        run: RunState,
+        workers: Workers,
+        stragglers: StragglerWait,
+        buffered: Iterable[UpdateRecord],
+    ) -> None:
         self._run = run
         self._workers = workers
-        self._is_allowed = allows_rounds(run.experiment)
-        #: None if the clients of this run do not start together.
+        self._stragglers = stragglers
+        self._is_on = run.experiment.has_rounds
+        #: When the round has begun. None until this leader has a version.
         self._opened: float | None = None
-        #: The clients that have answered in this round, and when the last one has.
-        self._answered: set[str] = set()
         self._answered_at = -inf
-        #: Whether one of them has trained the round's version. Without this condition, two halves
-        #: of the sites could end each other's rounds, and always be late.
-        self._has_fresh = False
+        #: Whether a client has trained the round's version. Without this condition, two halves of
+        #: the sites could end each other's rounds, and always be late.
+        self._has_fresh = any(not record.staleness for record in buffered)
         #: When a turn has last left the workers' queue.
         self._queue_moved_at = -inf
         self._began: dict[str, float] = {}
         self._usual_s: dict[str, float] = {}
-        self._examples = {one.client: one.examples for one in known if self._is_allowed}
+        self._recent_s: list[float] = []
+        #: The last result that was a wait, after the number of clients that were at work then.
+        self._judged: tuple[int, bool, tuple[object, ...]] | None = None
 
     def start_first(self, now: float) -> None:
         """Begin a round with the first version that this leader has, unless one has begun."""
         if self._opened is None:
-            self.start(now)
+            self._opened = self._answered_at = now
 
     def start(self, now: float) -> None:
-        """Begin a round."""
-        if not (self._is_allowed and has_round_step(self._run.buffer.state)):
-            return
-        turns = self._run.turns
-        self._opened = now
-        self._answered.clear()
+        """Begin the round of a new version."""
+        self._opened = self._answered_at = now
         self._has_fresh = False
-        turns.between_rounds.clear()
-        at_work = turns.roster.among_any("asked", "working")
-        self._began = {name: self._began.get(name, now) for name in at_work}
+        self._judged = None
+        at_work = self._run.turns.roster.among_any("asked", "working")
+        for site in self._run.experiment.residents:
+            began = self._began.pop(site, now)
+            if site in at_work:
+                self._began[site] = began
 
     def note_turns(self, turns: Iterable[Assignment], now: float) -> None:
         """Note that pooled clients begin."""
-        if self._opened is not None:
+        if self._is_on:
             self._began |= {turn.client: now for turn in turns}
 
     def note_answer(self, update: ClientUpdate, now: float) -> None:
         """Note an update that counts."""
-        if self._opened is None:
+        self._stragglers.note_examples(update.client, update.examples)
+        if not self._is_on:
             return
-        turns = self._run.turns
+        self.start_first(now)
         name = update.client
-        seconds = max(now - self._began_at(name, self._opened), update.train_s)
+        seconds = max(now - self._began_at(name), update.train_s)
         self._usual_s[name] = (self._usual_s.get(name, seconds) + seconds) / 2
-        self._examples[name] = update.examples
-        if self._has_no_idle_slot(now):
+        self._recent_s = [*self._recent_s[1 - _RECENT :], seconds]
+        if self._has_queue(now):
             self._queue_moved_at = now
-        self._answered.add(name)
         self._answered_at = now
-        is_fresh = update.base_version >= self._run.published
+        is_fresh = update.base_version >= self._run.version
         self._has_fresh |= is_fresh
         self._began.pop(name, None)
         if is_site(name) and not is_fresh:
-            self._began[name] = now
-        elif not (is_site(name) or name in turns.roster):
-            turns.between_rounds.add(name)
+            self._began[name] = now  # a newer version is in its mailbox
 
-    def grace(self, now: float) -> Grace | None:
-        """Returns for whom the round waits; None if it may end."""
-        if self._opened is None:
-            return None
+    def state(self, is_triggered: bool, now: float) -> Round:
+        """is_triggered: whether the buffer satisfies the experiment's trigger."""
         run = self._run
-        latest = inf if run.experiment.awaits_trainings else run.timers.deadline
-        missing = self._missing(self._opened, now) if now < latest else []
-        if not missing:
-            return None
-        answered = fsum(self._examples[name] for name in self._answered)
-        others = fsum(one.examples for one in missing if one.name not in self._answered)
-        # A client that goes on alone pulls the model to its own data. With DP-SGD, the fast clients
-        # would use up their few trainings.
-        is_alone = len(self._answered) == 1
-        needs_more = (is_alone or run.experiment.dp_sgd is not None) and not self._has_version()
-        is_free = self._has_no_idle_slot(now)
-        if answered < others or not self._has_fresh or needs_more or is_free:
-            until = min(one.present_until for one in missing)
-        else:
-            missing, until = self._worth_waiting(missing, answered, self._opened)
-        if until < now:
-            return None
-        # Other answers may come at the same moment.
-        return Grace([one.name for one in missing], min(nextafter(until, inf), latest))
-
-    def _worth_waiting(
-        self, missing: list[_Missing], answered: float, opened: float
-    ) -> tuple[list[_Missing], float]:
-        """Returns the clients that the grace period awaits, and its end."""
-        elapsed_s = self._answered_at - opened
-        # A round that lacks its quorum waits longer. So does one with a queue, after which a turn
-        # is only the last because it has begun last.
-        least_s = 0.0 if self._has_version() and self._queue_moved_at < opened else 2 * elapsed_s
-        missing = sorted(missing)
-        count, until, examples = 0, -inf, answered
-        for number, one in enumerate(missing, 1):
-            examples += one.examples
-            pays_s = max(least_s, elapsed_s * examples / answered)
-            if one.due - opened <= pays_s:
-                count, until = number, opened + min(pays_s, SLACK * (one.due - opened))
-        return missing[:count], until
-
-    def _missing(self, opened: float, now: float) -> list[_Missing]:
-        """A client that has never answered is taken to be like the others."""
-        usual_s = median(self._usual_s.values() or [inf])
-        usual_examples = fmean(self._examples.values() or [1])
-        roster = self._run.turns.roster
-        found = []
-        for name, client in chain(roster.among("asked").items(), roster.among("working").items()):
-            seconds = self._usual_s.get(name, usual_s)
-            began = self._began_at(name, opened)
-            present_until = max(client.until, began + PATIENCE * seconds)
-            if present_until >= now:
-                # A late client is expected to need as long again as it is late.
-                due = began + max(seconds, 2 * (now - began) - seconds)
-                examples = self._examples.get(name, usual_examples)
-                found.append(_Missing(due, present_until, examples, name))
+        if run.experiment.has_grace:
+            least = min(2, run.experiment.in_flight)
+            held = run.buffer.held
+            if len(held.clients) < least or held.updates < run.experiment.min_updates:
+                return Round(has_quorum=False)
+        elif not (is_triggered and self._stragglers.looks_at(run.version)):
+            return Round(is_triggered)
+        roster = run.turns.roster
+        at_work = len(roster.among("asked")) + len(roster.among("working"))
+        if self._judged is not None:
+            before, has_quorum, stored = self._judged
+            wait = Wait._make(stored)
+            is_alike = abs(at_work - before) + 1 < _CHANGE * len(wait.clients)
+            if is_alike and now < wait.until and not self.has_spares(now):
+                return Round(has_quorum, wait)
+        found = self._judge(now)
+        self._judged = None if found.wait is None else (at_work, found.has_quorum, (*found.wait,))
         return found
 
-    def _has_version(self) -> bool:
-        """Returns whether the round has a new version for its clients if it ends now."""
-        run = self._run
-        return run.turns.unpublished > 0 or run.buffer.size >= run.experiment.quorum
+    def has_spares(self, now: float) -> bool:
+        """Returns whether clients train on although they have answered, so that no worker rests
+        while the last updates and the next version travel. Such an update counts a round later.
+        """
+        experiment = self._run.experiment
+        limit = experiment.max_staleness
+        return (
+            self._workers.waits_for_links
+            and 0 < self._workers.slots(now) < experiment.concurrency
+            and (limit is None or limit > 1)
+            and not experiment.may_have_epsilon  # a further training costs privacy
+        )
 
-    def _began_at(self, name: str, opened: float) -> float:
-        began = self._began.get(name, opened)
+    def _judge(self, now: float) -> Round:
+        run = self._run
+        answered = run.buffer.held.clients
+        if not run.experiment.has_grace:
+            return Round(True, self._behind(self._missing(now), now))
+        if self.has_spares(now) and len(answered) >= run.experiment.in_flight:
+            return Round(has_quorum=True)
+        missing = self._missing(now)
+        examples = self._stragglers.examples
+        there = fsum(map(examples, answered))
+        others = fsum(examples(one.name) for one in missing if one.name not in answered)
+        if missing and (there < others or not self._has_fresh or self._has_queue(now)):
+            until = min(one.present_until for one in missing)
+            return Round(False, _wait_for(missing, until))
+        return Round(True, self._grace(missing, there, now) or self._behind(missing, now))
+
+    def _grace(self, missing: list[_Missing], there: float, now: float) -> Wait | None:
+        """there: the examples that have answered."""
+        assert self._opened is not None
+        opened = self._opened
+        elapsed_s = self._answered_at - opened
+        # After a queue, a turn is only the last because it has begun last.
+        least_s = 0.0 if self._queue_moved_at < opened else 2 * elapsed_s
+        missing = sorted(missing)
+        count, until, examples = 0, -inf, there
+        for number, one in enumerate(missing, 1):
+            examples += self._stragglers.examples(one.name)
+            pays_s = max(least_s, elapsed_s * examples / there)
+            if one.due - opened <= pays_s:
+                count, until = number, opened + min(pays_s, SLACK * (one.due - opened))
+        return _wait_for(missing[:count], until) if until >= now else None
+
+    def _behind(self, missing: Sequence[_Missing], now: float) -> Wait | None:
+        run = self._run
+        roster, answered = run.turns.roster, run.buffer.held.clients
+        until = {one.name: one.present_until for one in missing if one.name not in answered}
+        names = self._stragglers.awaited(run.version, {n: roster[n] for n in until}, len(answered))
+        if not names:
+            return None
+        limit = max(max(until[name], roster[name].limit) for name in names)
+        reason: Reason = "behind" if run.version or self._is_on else "second"
+        return Wait(reason, names, min(until[name] for name in names), limit)
+
+    def _missing(self, now: float) -> list[_Missing]:
+        run = self._run
+        roster, answered = run.turns.roster, run.buffer.held.clients
+        usual_s = median(self._recent_s or [inf])
+        found = []
+        for name, client in chain(roster.among("asked").items(), roster.among("working").items()):
+            if not self._is_on:
+                found.append(_Missing(inf, client.until, name))
+            elif is_site(name) or name not in answered:
+                seconds = self._usual_s.get(name, usual_s)
+                began = self._began_at(name)
+                # A late client is expected to need as long again as it is late.
+                due = began + max(seconds, 2 * (now - began) - seconds)
+                present_until = max(client.until, nextafter(began + PATIENCE * seconds, inf))
+                found.append(_Missing(due, present_until, name))
+        if run.experiment.has_grace:  # people start their sites one after the other
+            found += [_Missing(inf, run.timers.deadline, name) for name in roster.among("new")]
+        return [one for one in found if one.present_until > now]
+
+    def _began_at(self, name: str) -> float:
+        assert self._opened is not None
+        began = self._began.get(name, self._opened)
         return began if is_site(name) else max(began, self._queue_moved_at)
 
-    def _has_no_idle_slot(self, now: float) -> bool:
-        return 0 < self._workers.slots(now) <= len(self._run.turns.open)
+    def _has_queue(self, now: float) -> bool:
+        """Returns whether the round has a turn for every slot of the workers."""
+        if not (slots := self._workers.slots(now)):
+            return False
+        run = self._run
+        places = run.experiment.in_flight - len(run.buffer.held.clients)
+        return slots <= min(len(run.turns.open), places if self.has_spares(now) else inf)
+
+
+def _wait_for(missing: Collection[_Missing], until: float) -> Wait:
+    until = nextafter(until, inf)  # other answers may come at the same moment
+    return Wait("answers", [one.name for one in missing], until, until)

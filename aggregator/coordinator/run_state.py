@@ -50,8 +50,3 @@ class RunState:
         self.has_evaluator = checkpoint.yardstick == EVALUATOR
         self.timers = Timers(experiment, checkpoint.elapsed_s)
         self.rest = Rest(experiment.experiment.is_endless, self.turns.roster, self.timers)
-
-    @property
-    def published(self) -> int:
-        """The version that clients train."""
-        return self.version - self.turns.unpublished

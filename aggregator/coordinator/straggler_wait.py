@@ -1,23 +1,25 @@
-"""Keeps fast clients from using up a budget while a large client is still at work.
+"""Names the slow clients for which a version waits, so that they count by their examples.
 
 A training may fall a certain number of versions behind: the *allowance*. If the clients that have
-reached it hold a fifth of the examples, the next version waits, and the fast clients pause.
-Only a client that is known to be at work holds others up. No rule here measures seconds.
+reached it hold a large share of the examples, the next version waits, and the fast clients pause.
+No rule here measures seconds.
 
-The allowance is the time of three trainings of a usual client. In a run of 200 versions or more, it
-is at least about a twentieth of the run, unless a site may send only a limited number of updates.
+If a client's last update stands in for it, the allowance is three trainings of a usual client. In a
+run of 200 versions or more, it is at least about a twentieth of the run, unless clients may send
+only a limited number of updates. Without such a memory, a client loses weight as soon as it misses
+its next turn. So this is the allowance, and a much smaller share is enough.
+
 The size of a site is unknown until its first update, so until then it can hold others up alone.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Mapping
-from statistics import fmean
+from collections.abc import Callable, Iterable, Mapping
 
 from fluffle.aggregator.coordinator.effects import UpdateRecord
+from fluffle.aggregator.coordinator.roster import Client
 from fluffle.aggregator.strategies.effective_weights import LARGE_SHARE
-from fluffle.aggregator.strategies.methods.balanced.strategy import MAX_CLIENTS
 from fluffle.base.checkpoint_fields import saved_fields
 from fluffle.schemas import Experiment
 from fluffle.schemas.consistency.selection_and_trigger import UNIFORM
@@ -25,51 +27,67 @@ from fluffle.schemas.wire.field_types import is_site
 
 #: The smallest allowance, in trainings of a usual client.
 LAPS = 3
+#: The share of the examples that may be behind without a memory.
+SMALL_SHARE = 0.05
 #: The allowance lets a large client answer about this many times in a run.
 _ANSWERS = 20
 #: The run's versions count in whole steps, so that a somewhat longer run begins in the same way.
 _STEP = 200
+#: Each look costs time for every client at work, so there are at most so many in a training's time.
+_LOOKS = 200
 
 
 def straggler_allowance(experiment: Experiment, is_rationed: bool = False) -> float:
-    """Returns the allowance; inf if the experiment's keys set the pace.
+    """Returns the allowance of a run with a memory; inf if its strategy follows a paper.
 
     is_rationed: whether a site may send only a limited number of updates.
     """
-    participation = experiment.participation
-    has_default_pace = (
-        experiment.awaits_trainings
-        and experiment.aggregation.strategy in ("balanced", "paced")  # others follow their papers
-        and participation.mode == "concurrent"
-        and participation.selection == UNIFORM
-        and experiment.aggregation.quorum is None
-        and experiment.privacy is None  # its versions must not depend on numbers of examples
-    )
-    # In a pool without devices, a slow turn usually shows a slow worker and not a slow client.
-    has_own_speeds = bool(experiment.residents) or experiment.devices is not None
-    if not (has_default_pace and has_own_speeds) or experiment.everybody > MAX_CLIENTS:
+    if not (experiment.has_rounds or _has_pace(experiment)):
         return math.inf
     least = LAPS * experiment.in_flight / experiment.quorum
     versions = 0 if is_rationed else experiment.experiment.versions // _STEP * _STEP
     return max(least, versions / _ANSWERS)
 
 
+def _has_pace(experiment: Experiment) -> bool:
+    """Returns whether this is a run of ``paced`` whose keys leave the pace to the strategy."""
+    participation = experiment.participation
+    return (
+        experiment.aggregation.strategy == "paced"
+        and experiment.awaits_trainings
+        and (participation.mode, participation.selection) == ("concurrent", UNIFORM)
+        and experiment.aggregation.quorum is None
+        and experiment.privacy is None
+        and (bool(experiment.residents) or experiment.devices is not None)
+        and experiment.everybody <= 500
+    )
+
+
 class StragglerWait:
-    """Names the clients for which a version that has its quorum still waits."""
+    """Knows the clients' sizes, and how far a client may be behind."""
 
-    SAVED = saved_fields("has_waited", "_examples")
+    SAVED = saved_fields("has_waited", "_examples", "_total")
 
-    def __init__(self, experiment: Experiment, known: Iterable[UpdateRecord]) -> None:
+    def __init__(
+        self, experiment: Experiment, known: Iterable[UpdateRecord], remembers: Callable[[], bool]
+    ) -> None:
+        """remembers: returns whether the strategy has each client's last update."""
         self._experiment = experiment
-        self._allowance = straggler_allowance(experiment)
-        self._examples = {update.client: update.examples for update in known}
+        self._remembers = remembers
+        is_rationed = experiment.has_rounds and experiment.dp_sgd is not None
+        self._allowance = straggler_allowance(experiment, is_rationed)
+        self._examples: dict[str, int] = {}
+        #: The number of the known sizes, and their sum.
+        self._total = 0, 0
         #: Whether the allowance has had an effect on this run.
         self.has_waited = False
+        for update in known:
+            self.note_examples(update.client, update.examples)
 
-    @property
-    def is_on(self) -> bool:
-        """Whether versions of this run ever wait."""
-        return self._allowance < math.inf
+    def looks_at(self, version: int) -> bool:
+        """Returns whether the version after this one may wait."""
+        every = 1 + self._experiment.in_flight // (_LOOKS * self._experiment.quorum)
+        return self._allowance < math.inf and version % every == 0
 
     def note_rationed(self) -> None:
         """Note that a site's approval or privacy budget limits its updates."""
@@ -77,18 +95,41 @@ class StragglerWait:
 
     def note_examples(self, client: str, examples: int) -> None:
         """Note how many examples a client trains on."""
-        if self.is_on:
+        if self._allowance < math.inf and self._experiment.privacy is None:
+            others = self._sum() - self._examples.get(client, 0)
             self._examples[client] = examples
+            self._total = len(self._examples), others + examples
 
-    def awaited(self, version: int, at_work: Mapping[str, int], answered: int) -> list[str]:
-        """at_work: the version at which each present training began. answered: the number of
-        clients in the buffer.
-        """
-        if version == 0:
+    def examples(self, client: str) -> float:
+        """A client of unknown size is taken to be like the others. With ``[privacy]``, all are."""
+        return self._examples.get(client) or self._usual()
+
+    def awaited(self, version: int, missing: Mapping[str, Client], answered: int) -> list[str]:
+        """answered: the number of clients in the buffer."""
+        experiment = self._experiment
+        if version == 0 and not experiment.has_rounds:
             # A client's first update can only be compared with that of another.
-            return list(at_work) if answered == 1 else []
-        behind = [client for client, began in at_work.items() if version - began >= self._allowance]
-        usual = fmean(self._examples.values() or [1])
-        # A site that has not answered yet may have most of the examples.
-        held = sum(self._examples.get(c, math.inf if is_site(c) else usual) for c in behind)
-        return behind if held >= LARGE_SHARE * usual * self._experiment.everybody else []
+            return list(missing) if answered == 1 else []
+        allowance, share = self._allowance, LARGE_SHARE
+        if experiment.has_rounds and not self._remembers():
+            allowance, share = experiment.everybody / experiment.quorum - 1, SMALL_SHARE
+        if experiment.has_rounds and experiment.max_staleness is not None:
+            allowance = min(allowance, experiment.max_staleness)
+        behind = {
+            name: one
+            for name, one in missing.items()
+            if one.state == "new" or version - one.began >= allowance
+        }
+        held = sum(self._may_hold(name, one) for name, one in behind.items())
+        return list(behind) if held >= share * self._usual() * experiment.everybody else []
+
+    def _may_hold(self, name: str, client: Client) -> float:
+        is_unknown = is_site(name) and client.state != "new" and name not in self._examples
+        return math.inf if is_unknown and self._examples else self.examples(name)
+
+    def _usual(self) -> float:
+        return self._sum() / len(self._examples) if self._examples else 1.0
+
+    def _sum(self) -> int:
+        count, total = self._total
+        return total if count == len(self._examples) else sum(self._examples.values())

@@ -10,9 +10,9 @@ The selection chooses among the clients that are available and not busy. If too 
 available, turns wait until another client becomes available (``next_call``), a client finishes its
 turn, or a version is made.
 
-Only a client that is free in the ``Roster`` gets a turn. One that has failed is free again with the
-next version, and one that a strategy or ``once_per_version`` has paused when a version is
-published. One that has sent all updates that ``dp_sgd.trainings`` allows is never free again.
+Only a client that is free in the ``Roster`` gets a turn. One that has failed, or that a strategy or
+``once_per_version`` has paused, is free again with the next version. One that has sent all updates
+that ``dp_sgd.trainings`` allows is never free again.
 """
 
 from __future__ import annotations
@@ -52,9 +52,10 @@ class Turns(ABC):
 
     SAVED: ClassVar[Saved] = saved_fields(
         "next", "open", "roster", "unfinished", "resting", "_states", "_in_buffer", "trainings",
-        "unpublished", "between_rounds", "_noisy_counts", patience="timeout", _overdue="_dropouts",
+        "between_rounds", "_had_turn", "_noisy_counts", patience="timeout", _overdue="_dropouts",
         _waits="_lacks_client", first=None, _again=None, _cohort=None, _sampled=None,
-        left_out=None, waiting=None, _busy=None, _sites_left_out=None, _trains_until=None,
+        left_out=None, unpublished=None, waiting=None, _busy=None, _sites_left_out=None,
+        _trains_until=None,
     )  # fmt: skip
     #: Whether a turn must train on the version of its issue, and not on a newer one.
     _EXACT_VERSION: ClassVar[bool]
@@ -95,10 +96,10 @@ class Turns(ABC):
         self.unfinished: list[str] = []
         #: Whether the clients in the buffer get no further turn until the next version.
         self.resting = False
-        #: The number of versions that were made after the one that clients train.
-        self.unpublished = 0
         #: The clients that wait for the next round.
         self.between_rounds: set[str] = set()
+        #: The clients that are chosen again only after all others.
+        self._had_turn: set[str] = set()
         self._max_trainings = plan.dp_sgd.trainings if plan.dp_sgd else None
         #: As ``ResumeState.trainings``.
         self.trainings = dict(checkpoint.trainings)
@@ -133,10 +134,7 @@ class Turns(ABC):
             self.roster.move(client, "release")
         self.resting = False
         self._lacks_client = False
-
-    def note_published(self) -> None:
-        """Let the clients train the newest version."""
-        self.unpublished = 0
+        self.between_rounds.clear()
         for client in self._paused():
             self.roster.move(client, "release")
 
@@ -144,7 +142,6 @@ class Turns(ABC):
         """End all turns, because the run is over."""
         self.unfinished = [turn.client for turn, _ in self.open.values() if turn.kind == "train"]
         self.open.clear()
-        self.unpublished = 0
         self._lacks_client = False
 
     def initialise(self, plan: Plan, now: float) -> Assignment:
@@ -199,14 +196,16 @@ class Turns(ABC):
         """
         return self._once_per_buffer and update.client in self._in_buffer
 
-    def note_contribution(self, update: ClientUpdate, published: int) -> None:
+    def note_contribution(self, update: ClientUpdate, version: int) -> None:
         """End the turn of this update, and remember that the buffer contains the update."""
         self.close(update.update_id)
         self._in_buffer.add(update.client)
         if not is_site(update.client):
             self.roster.move(update.client, "release")  # a late update, after another has failed
-            if self._experiment.participation.once_per_version and update.base_version == published:
+            if self._experiment.participation.once_per_version and update.base_version == version:
                 self.roster.move(update.client, "pause")
+            if self._experiment.has_rounds and update.client not in self.roster:
+                self.between_rounds.add(update.client)
         if self._states is not None:
             name = state_name(update.after or "", update.turn, update.base_version)
             self._states[update.client] = name
@@ -242,6 +241,7 @@ class Turns(ABC):
         yet.
         """
         self._in_buffer.discard(client)
+        self.between_rounds.discard(client)
         self._selector.mark_free(client)
         if self._states is not None:
             self._states.pop(client, None)
@@ -417,7 +417,7 @@ class Turns(ABC):
             assignment_id=assignment_id(self._run.run_id, self.next, client),
             client=client,
             turn=self.next,
-            version=version - self.unpublished,
+            version=version,
             exact_version=self._EXACT_VERSION,
             after=self.state_of(client),
             noisy_count=self._noisy_counts.get(client),

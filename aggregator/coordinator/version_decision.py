@@ -2,12 +2,11 @@
 
 ``decide`` is a pure function, and the only place with these rules. The first that applies holds:
 
-1. A buffer with its quorum closes, unless ``straggler_wait`` names clients at work for which it
-   waits. While ``rounds`` awaits clients, the version is not published. Unless the experiment sets
-   the quorum, a round's end closes a smaller buffer, and a later one may be as much larger.
+1. A buffer with its quorum closes, once ``rounds`` awaits nobody, or at a deadline that the
+   experiment sets.
 2. If so many clients have declined or finished that the buffer can never close, the run ends.
 3. Without its quorum, it waits for the clients that can still answer, but never beyond a deadline
-   that the experiment sets. With the default quorum, pooled clients wait only until a round ends.
+   that the experiment sets.
 4. The first round among sites waits for those that have not decided yet.
 5. If all missing clients have failed or are absent, a buffer with enough updates closes at once.
 6. At the deadline, ``aggregation.on_deadline`` decides.
@@ -25,8 +24,6 @@ from math import inf
 from typing import Literal, NamedTuple, Self
 
 from fluffle.aggregator.coordinator.roster import Client, Roster
-from fluffle.aggregator.coordinator.rounds import Grace
-from fluffle.aggregator.coordinator.straggler_wait import StragglerWait
 from fluffle.aggregator.coordinator.turns import Outlook
 from fluffle.schemas import Experiment
 from fluffle.schemas.consistency.selection_and_trigger import UPDATES
@@ -45,23 +42,14 @@ class Close(NamedTuple):
     """Make the next version. ``closed_by``: as in the ledger."""
 
     closed_by: str
-    #: False: the version is not published, because the round goes on.
-    ends_round: bool = True
-
-
-class EndRound(NamedTuple):
-    """Publish the newest version."""
-
-
-class Abort(NamedTuple):
-    """End the run, because ``on_deadline`` asks for it."""
 
 
 class End(NamedTuple):
     """End the run, because no further version is possible."""
 
-    #: True: clients have done their planned trainings. False: too many sites have declined.
-    is_planned: bool
+    #: planned: clients have done their planned trainings. declined: too many sites have declined.
+    #: deadline: ``on_deadline`` asks for it.
+    reason: Literal["planned", "declined", "deadline"]
 
 
 class Wait(NamedTuple):
@@ -75,7 +63,7 @@ class Wait(NamedTuple):
     limit: float
 
 
-Decision = Close | EndRound | Abort | End | Wait
+Decision = Close | Wait | End
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,8 +85,10 @@ class DecisionRules:
     fewest: int = 0
     #: The number of all clients.
     clients: int = 0
-    #: The quorum, if it may yield to the end of a round. 0 if the experiment sets it.
-    default_quorum: int = 0
+    #: The size of a round that lacks nobody. 0 if the experiment has a quorum instead.
+    whole_round: int = 0
+    #: A masked sum has room for only so many updates.
+    most: float = inf
 
     @classmethod
     def of(cls, experiment: Experiment, strategy_decides: bool) -> Self:
@@ -108,6 +98,7 @@ class DecisionRules:
         steps = table.on_deadline == "step" and not strategy_decides
         needs_failed = keeps_time or strategy_decides or table.on_deadline == "abort"
         has_no_minimum = strategy_decides or experiment.samples_secretly
+        is_masked_round = experiment.has_rounds and experiment.secure_aggregation is not None
         return cls(
             when_full="quorum" if table.trigger == UPDATES else "trigger",
             on_deadline=table.on_deadline,
@@ -117,16 +108,15 @@ class DecisionRules:
             least_without_failed=inf if needs_failed else experiment.min_updates_without_failed,
             fewest=0 if has_no_minimum else experiment.min_updates_without_failed,
             clients=experiment.everybody,
-            default_quorum=0 if table.quorum else experiment.quorum,
+            whole_round=experiment.quorum if experiment.has_grace else 0,
+            most=experiment.largest_sum if is_masked_round else inf,
         )
 
 
 class Situation(NamedTuple):
     """All that a decision depends on, besides the rules and the time."""
 
-    #: The newest version.
-    version: int
-    #: The buffer's number of updates, their clients, and whether its trigger is satisfied.
+    #: The buffer's number of updates, their clients, and whether it has its quorum.
     updates: int
     answered: Collection[str]
     is_full: bool
@@ -134,38 +124,43 @@ class Situation(NamedTuple):
     deadline: float
     roster: Roster
     pool: Outlook
-    straggler_wait: StragglerWait
     #: At most so many more updates can count in this buffer. inf: no limit can end the run.
     possible: float = inf
     #: Whether turns of this round wait for a worker, or will be sent again.
     awaits_workers: bool = False
-    #: For whom the round waits. None if the next version ends it.
-    grace: Grace | None = None
-    #: Whether the round has made a version.
-    has_unpublished: bool = False
-    #: The number of updates in all versions.
-    counted: int = 0
-    #: Whether pooled clients wait for the next round.
-    has_idle_clients: bool = False
+    #: For whom a buffer with its quorum still waits.
+    grace: Wait | None = None
 
 
 def decide(rules: DecisionRules, situation: Situation, now: float) -> Decision:
     """Returns what becomes of the open buffer now."""
-    if situation.is_full:
-        return _wait_for_pace(situation, now) or _close_in_round(rules, situation)
-    if situation.has_unpublished and situation.grace is None:
-        if not rules.default_quorum or situation.updates < rules.fewest:
-            return EndRound()
-        return _wait_for_pace(situation, now) or Close("round")
-    if end := _end_without_clients(rules, situation, now):
-        return end
-    if wait := _wait_for_answers(rules, situation, now):
-        return _close_for_idle_clients(rules, situation, now) or wait
-    is_late = now >= situation.deadline
-    if is_late and rules.on_deadline == "abort":
-        return Abort()
-    if wait := _wait_for_decisions(situation, now):
-        return wait
+    if situation.is_full or situation.updates >= rules.most:
+        return _with_quorum(rules, situation, now)
+    return (
+        _end_without_clients(rules, situation, now)
+        or _wait_for_answers(rules, situation, now)
+        or _abort(rules, situation, now)
+        or _wait_for_decisions(situation, now)
+        or _without_quorum(rules, situation, now)
+    )
+
+
+def _with_quorum(rules: DecisionRules, situation: Situation, now: float) -> Close | Wait:
+    grace = situation.grace
+    latest = situation.deadline if rules.is_deadline_fixed else inf
+    if grace and now < latest and situation.updates < rules.most:
+        return grace._replace(until=min(grace.until, latest), limit=min(grace.limit, latest))
+    if situation.updates < rules.whole_round:
+        return Close("deadline" if grace else "round")
+    return Close(rules.when_full)
+
+
+def _abort(rules: DecisionRules, situation: Situation, now: float) -> End | None:
+    return End("deadline") if now >= situation.deadline and rules.on_deadline == "abort" else None
+
+
+def _without_quorum(rules: DecisionRules, situation: Situation, now: float) -> Close | Wait:
+    """Nobody is awaited any more."""
     failed = situation.roster.among_any("failed", "unable", "declined")
     absent = _absent(situation)
     is_pool_done = situation.pool in ("complete", "gone")
@@ -178,33 +173,11 @@ def decide(rules: DecisionRules, situation: Situation, now: float) -> Decision:
     missing = [*absent, *failed]
     if situation.updates < rules.least:
         return Wait("failed" if only_failed else "too_few", missing, situation.deadline, inf)
-    if is_late:
+    if now >= situation.deadline:
         return Close("deadline")
     if not rules.keeps_time and (missing or situation.pool in ("away", "gone")):
         return Close("absences")
     return Wait("time", (), situation.deadline, situation.deadline)
-
-
-def _close_in_round(rules: DecisionRules, situation: Situation) -> Close | Wait:
-    grace = situation.grace
-    if grace is None:
-        return Close(rules.when_full)
-    quorum = rules.default_quorum
-    unspent = (situation.version + 1) * quorum - situation.counted - situation.updates
-    if len(grace.clients) <= min(quorum - 1, unspent):
-        return Wait("answers", grace.clients, grace.until, grace.until)
-    return Close(rules.when_full, ends_round=False)
-
-
-def _close_for_idle_clients(
-    rules: DecisionRules, situation: Situation, now: float
-) -> Close | Wait | None:
-    """To fill the buffer, these clients would have to train the same version again."""
-    has_ended = situation.has_idle_clients and situation.grace is None
-    has_enough = len(situation.answered) > 1 and situation.updates >= rules.least
-    if not (has_ended and has_enough and rules.default_quorum):
-        return None
-    return _wait_for_pace(situation, now) or Close("round")
 
 
 def _end_without_clients(
@@ -221,20 +194,9 @@ def _end_without_clients(
     is_planned = bool(roster.among("finished")) and willing >= rules.fewest
     if rules.on_deadline == "abort" and not is_planned:
         return None  # the deadline ends this run
-    return Wait("ending", list(out), until, until) if now < until else End(is_planned)
-
-
-def _wait_for_pace(situation: Situation, now: float) -> Wait | None:
-    if not situation.straggler_wait.is_on:
-        return None
-    at_work = situation.roster.at_work(now)
-    began = {name: one.began for name, one in at_work.items() if name not in situation.answered}
-    names = situation.straggler_wait.awaited(situation.version, began, len(situation.answered))
-    if not names:
-        return None
-    until = min(at_work[name].until for name in names)
-    limit = max(at_work[name].limit for name in names)
-    return Wait("behind" if situation.version else "second", names, until, limit)
+    if now < until:
+        return Wait("ending", list(out), until, until)
+    return End("planned" if is_planned else "declined")
 
 
 def _wait_for_answers(rules: DecisionRules, situation: Situation, now: float) -> Wait | None:

@@ -13,7 +13,7 @@ from fluffle.aggregator.ledger.reader import LEDGER, LedgerReader
 from fluffle.aggregator.strategies.extras import is_built_in
 from fluffle.aggregator.strategies.methods.balanced.cache_space import CACHE_MB
 from fluffle.aggregator.strategies.methods.balanced.strategy import BalancedParameters
-from fluffle.aggregator.strategies.methods.paced import PacedKeys
+from fluffle.aggregator.strategies.methods.paced import PacedParameters
 from fluffle.plugins.code_files import hashes_of
 from fluffle.schemas import Experiment, UserError
 from fluffle.schemas.earlier import BEGUN, began_before_0_9
@@ -43,7 +43,7 @@ def aggregation_as_begun(
     before = stored.aggregation
     if table.deadline_s is None and before.deadline_s == DEADLINE_S:
         table = table.model_copy(update={"deadline_s": DEADLINE_S})
-    if before.strategy in _EARLIER_DEFAULTS and _names_no_strategy(experiment):
+    if before.strategy in _EARLIER_DEFAULTS and "strategy" not in table.model_fields_set:
         earlier = strategy_table(before.strategy)
         keys = table.model_dump(exclude_unset=True, include=set(earlier.model_fields))
         table = earlier.model_validate({**keys, "strategy": before.strategy})
@@ -65,17 +65,9 @@ def aggregation_as_begun(
 
 def _with_formula_of(before: AggregationTable, table: AggregationTable) -> AggregationTable:
     """Returns the table with the formula of an earlier table of the same strategy."""
-    if not isinstance(before, PacedKeys):
-        return table
-    kept = {"formula", "running_statistics"} - table.model_fields_set
-    return table.model_copy(update=before.model_dump(include=kept))
-
-
-def _names_no_strategy(experiment: Experiment) -> bool:
-    """With ``[secure_aggregation]``, the default cannot be told from a user's "paced"."""
-    table = experiment.aggregation
-    is_masked_default = experiment.secure_aggregation is not None and table.strategy == "paced"
-    return is_masked_default or "strategy" not in table.model_fields_set
+    if isinstance(before, PacedParameters) and "formula" not in table.model_fields_set:
+        return table.model_copy(update={"formula": before.formula})
+    return table
 
 
 def _as_built_in_earlier(table: AggregationTable, stored: Experiment) -> AggregationTable:

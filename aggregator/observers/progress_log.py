@@ -14,7 +14,6 @@ from fluffle.aggregator.observers.base import Observer
 from fluffle.aggregator.strategies.base import State
 from fluffle.aggregator.strategies.evaluation_score import decision_metrics
 from fluffle.aggregator.strategies.methods.balanced.strategy import memory_note
-from fluffle.aggregator.strategies.methods.fedbuff import rounds_note
 from fluffle.schemas.metrics.criterion import criterion_of, metric_text
 
 if TYPE_CHECKING:
@@ -51,7 +50,7 @@ class ProgressLog(Observer):
             log.info(f"{effect.status} at {at}; {self._counted()}; {effect.detail}")
         elif isinstance(effect, MakeVersion):
             if effect.version == 0:
-                self._say_formula(effect.state)
+                self._say_memory(effect.state)
             now = self._clock()
             left_out = self._left_out
             self._left_out += 1
@@ -63,11 +62,9 @@ class ProgressLog(Observer):
                 self._last = now
                 self._left_out = 0
 
-    def _say_formula(self, state: State) -> None:
+    def _say_memory(self, state: State) -> None:
         strategy, _, _ = self._coordinator.plugins
-        experiment = self._coordinator.experiment
-        has_speeds = bool(experiment.residents) or experiment.simulates_devices
-        if note := memory_note(strategy, state, has_speeds) or rounds_note(experiment):
+        if note := memory_note(strategy, state):
             # This module's logger is off beside a live display, but this line must show.
             logging.getLogger("fluffle.aggregator.strategies").info(note)
 

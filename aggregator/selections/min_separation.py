@@ -55,8 +55,9 @@ class MinSeparation(Uniform):
     def check(self, experiment: Experiment) -> None:
         """Check that there are always enough clients that may be chosen. Raises: ValueError."""
         cohort = experiment.participation.mode == "cohort"
-        wanted = experiment.concurrency if cohort else experiment.quorum
-        needed = (self.separation - 1) * experiment.quorum + wanted
+        quorum = experiment.min_updates if experiment.has_grace else experiment.quorum
+        wanted = experiment.concurrency if cohort else quorum
+        needed = (self.separation - 1) * quorum + wanted
         there = experiment.task.clients if cohort else experiment.everybody
         if there < needed:
             raise ValueError(

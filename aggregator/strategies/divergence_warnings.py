@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import logging
 
-from fluffle.aggregator.strategies.methods.balanced.strategy import BalancedParameters
 from fluffle.schemas import Experiment
 
 _log = logging.getLogger(__name__)
@@ -20,7 +19,6 @@ MAX_STEPS = 2.0
 MAX_STEPS_WITH_DEVICES = 2.5
 #: Staler updates are not added up, so that a million clients need no million terms.
 _MAX_STALENESS = 1000
-_SWINGS_FROM = 20
 
 
 def instability(experiment: Experiment, at_once: int) -> str | None:
@@ -30,11 +28,6 @@ def instability(experiment: Experiment, at_once: int) -> str | None:
     table = experiment.aggregation
     if experiment.participation.mode == "cohort" or not table.has_quorum:
         return None
-    if isinstance(table, BalancedParameters) and table.formula == 1 and at_once >= _SWINGS_FROM:
-        return (
-            f"With {at_once} clients at the same time, the model can swing, because this run has "
-            "aggregation.formula = 1, as in release 0.4.0. Repeat the run in a new folder."
-        )
     steps = _steps(experiment, at_once, experiment.quorum)
     if steps < _limit(experiment) or at_once <= experiment.quorum:
         return None
@@ -43,13 +36,10 @@ def instability(experiment: Experiment, at_once: int) -> str | None:
         remedy = "aggregation.server_learning_rate = 1 or less"
     else:
         remedy = f"aggregation.quorum = {quorum} or more"
-    if experiment.privacy is None:  # paced has a larger default quorum, which costs more epsilon
-        safe = "paced" if experiment.secure_aggregation else "balanced"
-        remedy += f", or aggregation.strategy = '{safe}'"
     return (
         f"With {at_once} clients at the same time and a quorum of {experiment.quorum}, "
         f"{table.strategy} adds up {steps:.1f} steps towards the same point, so the training can "
-        f"diverge. Set {remedy}."
+        f"diverge. Set {remedy}, or remove aggregation.strategy."
     )
 
 

@@ -13,7 +13,7 @@ from statistics import fmean
 from typing import NamedTuple
 
 from fluffle.aggregator.strategies.arithmetic.staleness_weights import StalenessParameters, constant
-from fluffle.aggregator.strategies.methods.paced import MAX_GAIN, Pace, PacedKeys
+from fluffle.aggregator.strategies.methods.paced import MAX_GAIN, Pace, PacedParameters
 from fluffle.schemas import Experiment
 
 #: With balanced, this last part of the versions decides where the model ends.
@@ -78,7 +78,7 @@ def _remembered(updates: Sequence[CountedUpdate], is_balanced: bool) -> dict[str
 def _rule_of(updates: Sequence[CountedUpdate], experiment: Experiment) -> _Rule:
     table = experiment.aggregation
     is_cohort = experiment.participation.mode == "cohort"
-    if isinstance(table, PacedKeys) and not is_cohort:
+    if isinstance(table, PacedParameters) and not is_cohort:
         return _paced_rule(updates, table, experiment)
     if table.strategy == "fedfix":
         return lambda buffer: [1.0 + update.staleness for update in buffer]
@@ -95,7 +95,7 @@ def _rule_of(updates: Sequence[CountedUpdate], experiment: Experiment) -> _Rule:
 
 
 def _paced_rule(
-    updates: Sequence[CountedUpdate], table: PacedKeys, experiment: Experiment
+    updates: Sequence[CountedUpdate], table: PacedParameters, experiment: Experiment
 ) -> _Rule:
     """The weights of paced, as if its running means had always been those of the whole run."""
     paced = table.paced(experiment)

@@ -101,9 +101,10 @@ def versions_say_what_they_are_made_of(
         reasons.append("failures")
     if experiment.dp_sgd is not None:
         reasons.append("last trainings")
-    if table.strategy == "balanced" and table.quorum is None:
-        reasons.append("round")
     quorum = experiment.quorum
+    if experiment.has_grace:
+        reasons.append("round")
+        quorum = 1  # a round has no fixed size
     if table.quorum is None and experiment.residents:
         # The default quorum grows when sites join a run.
         quorum = min(quorum, max(1, experiment.concurrency))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from fluffle.schemas.settings import Settings
 from fluffle.schemas.tables.aggregation import strategies
-from fluffle.schemas.tables.secure_aggregation import ADDITIVE, COARSEST, run_scale
+from fluffle.schemas.tables.secure_aggregation import ADDITIVE, COARSEST, STATED_EXAMPLES, run_scale
 
 
 def check_secure(experiment: Settings) -> None:
@@ -60,7 +60,8 @@ def check_secure(experiment: Settings) -> None:
             "not much higher (at most a million)"
         ): (
             getattr(aggregation, "weighting", "uniform") == "examples"
-            and experiment.admission.max_examples > 1_000_000
+            and experiment.counts_equally  # epsilon needs weights that are known in advance
+            and experiment.admission.max_examples > STATED_EXAMPLES
         ),
         f"aggregation.quorum = {table.min_clients} or more, because the helper unmasks only sums "
         "of at least min_clients clients": (experiment.quorum < table.min_clients),
@@ -68,7 +69,7 @@ def check_secure(experiment: Settings) -> None:
     for what, missing in needed.items():
         if missing:
             raise ValueError(f"secure_aggregation needs {what}")
-    if run_scale(table, experiment.quorum) * table.max_value < COARSEST:
+    if run_scale(table, experiment.largest_sum) * table.max_value < COARSEST:
         raise ValueError(
             "secure_aggregation cannot add up so many weighted values: choose a smaller "
             "secure_aggregation.max_weight or aggregation.quorum"

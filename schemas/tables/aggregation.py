@@ -6,7 +6,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Mapping
-from typing import Annotated, Any, ClassVar, Literal
+from typing import Annotated, Any, ClassVar, Final, Literal
 
 from pydantic import BeforeValidator, Field, SerializeAsAny, ValidationInfo
 
@@ -23,9 +23,10 @@ from fluffle.schemas.table_base import (
     Table,
 )
 
-#: The strategy of an experiment that names none, unless ``default_strategy`` says otherwise.
+#: The strategy of an experiment that names none, and the number of its rule.
 DEFAULT = "balanced"
-#: The default of ``deadline_s``.
+FORMULA: Final = 6
+#: How long a version waits for clients that do not begin, if ``deadline_s`` is not set.
 DEADLINE_S = 10.0
 ROBUST = ("median", "trimmed-mean", "krum", "multi-krum")
 
@@ -58,12 +59,11 @@ class AggregationTable(Table):
     of_everybody: ClassVar[bool] = False
 
     #: A strategy of docs/strategies.md or of an installed package, or FILE.py:Class beside the
-    #: experiment file. The default is balanced. With [secure_aggregation], it is paced. It is
-    #: fedbuff in cohort mode, with [privacy], or if you set one of fedbuff's own keys.
+    #: experiment file.
     strategy: str = DEFAULT
-    #: The number of updates that closes the buffer (K). Default: 1 for ace, fedasync and
-    #: ringmaster, the cohort's size in cohort mode, else 3. For balanced and paced, the default is
-    #: a fifth of the clients that train at the same time, if that is more than 3.
+    #: The number of updates that closes the buffer (K). Default: for balanced, as many as a round
+    #: brings. 1 for ace, fedasync and ringmaster, the cohort's size in cohort mode, else 3. For
+    #: paced, a fifth of the clients that train at the same time, if that is more than 3.
     quorum: int | None = Field(None, ge=1)
     #: What closes the buffer. updates: the number of updates reaches the quorum. clients: the same,
     #: but several updates of one client count as one. examples: the number of training examples of
@@ -74,10 +74,9 @@ class AggregationTable(Table):
     #: number of examples that closes the buffer.
     trigger_parameters: KeywordArguments | None = None
     #: The buffer closes at most this many seconds after the last version, even if the quorum is not
-    #: reached. If you do not set this key, a version waits beyond the default for clients that
-    #: still make progress, unless you set trigger or on_deadline in concurrent mode. See
-    #: docs/concepts.md.
-    deadline_s: Annotated[Positive | None, MayChange(unless=_deadline_is_method)] = DEADLINE_S
+    #: reached. Default: a version waits for clients as long as they make progress. If you set
+    #: trigger or on_deadline in concurrent mode, the default is 10. See docs/concepts.md.
+    deadline_s: Annotated[Positive | None, MayChange(unless=_deadline_is_method)] = None
     #: What to do if the deadline passes before the quorum is reached. step: make a version if at
     #: least min_updates updates have arrived, else extend. extend: wait for another deadline.
     #: abort: end the run.
@@ -195,14 +194,10 @@ def with_defaults(document: Mapping[str, Any]) -> Mapping[str, Any]:
     else:
         is_cohort = getattr(participation, "mode", None) == "cohort"
     if isinstance(table, AggregationTable):
-        awaits = is_cohort or _awaits_trainings(dict(table))
-        if awaits and "deadline_s" not in table.model_fields_set:
-            table = table.model_copy(update={"deadline_s": None})
-    elif isinstance(table, Mapping):
-        if "strategy" not in table and (name := _default_strategy(document, is_cohort)) != DEFAULT:
-            table = {"strategy": name, **table}
-        if is_cohort or _awaits_trainings(table):
-            table = {"deadline_s": None, **table}
+        if not (is_cohort or _awaits_trainings(dict(table)) or table.deadline_s):
+            table = table.model_copy(update={"deadline_s": DEADLINE_S})
+    elif isinstance(table, Mapping) and not (is_cohort or _awaits_trainings(table)):
+        table = {"deadline_s": DEADLINE_S, **table}
     return {**document, "aggregation": table}
 
 
@@ -212,15 +207,9 @@ def _awaits_trainings(table: Mapping[str, Any]) -> bool:
     return keys == ("updates", "step")
 
 
-def _default_strategy(document: Mapping[str, Any], is_cohort: bool) -> str:
-    """Cohorts have no staleness to follow, the noise of [privacy] is chosen for whole steps, and a
-    key of FedBuff's formula asks for this formula. A masked update cannot be remembered.
-    """
-    table = document.get("aggregation", {})
-    has_formula_key = any(key in table for key in own_keys(strategy_table("fedbuff")))
-    if is_cohort or document.get("privacy") is not None or has_formula_key:
-        return "fedbuff"
-    return DEFAULT if document.get("secure_aggregation") is None else "paced"
+def is_retired(key: str, value: object) -> bool:
+    """Returns whether this key has chosen among earlier rules of the default strategy."""
+    return key == "running_statistics" or (key == "formula" and value != FORMULA)
 
 
 def parse_aggregation(value: Any, info: ValidationInfo) -> Any:
@@ -238,12 +227,16 @@ def parse_aggregation(value: Any, info: ValidationInfo) -> Any:
     stored = info.context == STORED
     kept = {}
     for key, given in value.items():
+        if name == DEFAULT and not stored and is_retired(key, given):
+            raise NoEffect(f"aggregation.{key}", "any more, because the default has only one rule")
         if key not in table.model_fields:
             owners = [o for o, other in strategies().items() if key in other.model_fields]
             if stored and (owners or key == "parameters"):
                 continue  # earlier releases stored every key of every strategy
             if owners or key == "parameters":
-                whose = f": it belongs to {' and '.join(owners)}" if 0 < len(owners) < 4 else ""
+                is_named = owners and (len(owners) < 4 or name == DEFAULT)
+                names = " and ".join(filter(None, [", ".join(owners[:-1]), *owners[-1:]]))
+                whose = f": it belongs to {names}" if is_named else ""
                 raise NoEffect(f"aggregation.{key}", f"with {name}{whose}")
         # Earlier releases stored None for unused keys, but always a number for the deadline.
         if given is not None or not stored or key == "deadline_s":

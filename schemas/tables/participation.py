@@ -21,6 +21,7 @@ from fluffle.schemas.table_base import (
 SITE_NAME = r"^[A-Za-z0-9][A-Za-z0-9_-]{0,63}$"
 Resident = Annotated[str, Field(pattern=SITE_NAME)]
 
+MAX_SITES = 500
 #: The default limit for the time of a turn.
 LONGEST_TURN_S = 600.0
 
@@ -83,7 +84,7 @@ class ParticipationTable(Table):
     #: The names of the sites that may take part with their own data. Workers see this list, because
     #: it is sent with the model. Default: none.
     residents: Annotated[
-        Annotated[tuple[Resident, ...], Field(strict=False, max_length=500)] | None,
+        Annotated[tuple[Resident, ...], Field(strict=False, max_length=MAX_SITES)] | None,
         MayChange(unless=lambda experiment: experiment.has_fixed_sites),
     ] = None
     #: Allow sites, workers and evaluators to use their own variants of the task's files, for

@@ -20,6 +20,8 @@ CAPACITY = 2**31 - 1
 #: The smallest allowed number of different values between 0 and ``max_value``. With coarser
 #: rounding, a model would learn little.
 COARSEST = 2**8
+#: A larger ``admission.max_examples`` says nothing about the size of the largest client.
+STATED_EXAMPLES = 1_000_000
 
 PublicKey = Annotated[str, Field(pattern=r"^[0-9a-f]{64}$")]
 #: Public signing keys, by client.

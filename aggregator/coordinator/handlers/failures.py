@@ -94,7 +94,7 @@ class FailureHandler:
 
     def _record(self, failure: ClientFailed, now: float) -> Iterator[Effect]:
         yield RecordFailure(failure, self._is_asked(failure))
-        if is_site(failure.client) and failure.base_version == self._run.published:
+        if is_site(failure.client) and failure.base_version == self._run.version:
             self._publisher.attempts.has_site_failed = True
         yield from self._leave_out(failure, failure.reason, now)
 
@@ -111,9 +111,9 @@ class FailureHandler:
         if told == run.stamp and refusal is Refusal.OTHER:
             run.turns.roster.move(site, "reconsider")
         elif told == run.stamp:
-            self._liveness.declines(site, refusal, run.published, now)
+            self._liveness.declines(site, refusal, run.version, now)
         if refusal.is_decision:
-            self._site_means.forget(site, run.published)  # or the first means would wait for it
+            self._site_means.forget(site, run.version)  # or the first means would wait for it
         if refusal is Refusal.STUDY_WITHDRAWN and site in self._admission.residents:
             run.buffer.forget(site)
             yield RecordDeparture(site)
@@ -159,13 +159,13 @@ class FailureHandler:
             yield from self._end.finish("failed", why, now)
         elif isinstance(answer, ClientFailed) and site not in self._admission.residents:
             run.turns.roster.move(site, "give up")  # its service usually ends after such a failure
-        elif answer.base_version == run.published:
+        elif answer.base_version == run.version:
             run.turns.roster.move(site, "fail")
         elif run.turns.roster[site].state in WITH_TURN:  # it now begins the newest version
-            self._liveness.is_back(site, run.published, now)
+            self._liveness.is_back(site, run.version, now)
 
     def _is_asked(self, failure: ClientFailed) -> bool:
         if not is_site(failure.client):
             return failure.update_id in self._run.turns.open
         newest = (failure.base_version, failure.turn - 1)
-        return newest == (self._run.published, self._publisher.attempts.number)
+        return newest == (self._run.version, self._publisher.attempts.number)

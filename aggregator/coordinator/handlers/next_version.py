@@ -98,8 +98,8 @@ class VersionMaker:
         run.buffer.unmask(np.asarray(masks.tensors["masks/words"], np.uint32))
         yield from self.make("quorum" if is_full else self._closed_by, now)
 
-    def make(self, closed_by: str, now: float, ends_round: bool = True) -> Iterator[Effect]:
-        """Let the strategy make the next version. Then end the run, or the round."""
+    def make(self, closed_by: str, now: float) -> Iterator[Effect]:
+        """Let the strategy make the next version. Then publish it, or end the run."""
         run = self._run
         at_s = run.timers.elapsed_s(now)
         evaluations = self._evaluations.take_for_strategy()
@@ -109,9 +109,8 @@ class VersionMaker:
         state = run.buffer.state
         turn = run.turns.resume_from
         is_last = run.version >= run.experiment.experiment.versions
-        if ends_round or is_last:
-            self._publisher.start_version()
-        publish = self._start_round(now) if ends_round and not is_last else None
+        self._publisher.start_version()
+        publish = None if is_last else self._start_round(now)
         model = None if publish is None else publish.model
         step_s = at_s if uses_time(run.strategy) else None
         yield MakeVersion(run.version, state, closed_by, records, turn, heard, model, step_s)
@@ -122,14 +121,7 @@ class VersionMaker:
             yield publish
         run.timers.restart_deadline(now)
 
-    def end_round(self, now: float) -> Iterator[Effect]:
-        """Publish the newest version, which was made within the round."""
-        self._publisher.start_version()
-        yield self._start_round(now)
-        self._run.timers.restart_deadline(now)
-
     def _start_round(self, now: float) -> Publish:
-        self._run.turns.note_published()
         self._liveness.start_version(now)
         self._run.rest.begin_if_learnt(now)
         self._rounds.start(now)
@@ -144,7 +136,6 @@ class VersionMaker:
         run.timers.release()
         self._liveness.find_hangs(now)
         run.turns.start_version()
-        run.turns.unpublished += 1
 
     def _request_masks(self) -> Unmask:
         run = self._run

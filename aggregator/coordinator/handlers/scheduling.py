@@ -13,19 +13,17 @@ from fluffle.aggregator.coordinator.handlers.partial_checkpoints import PartialC
 from fluffle.aggregator.coordinator.handlers.publishing import ModelPublisher
 from fluffle.aggregator.coordinator.handlers.run_end import RunEnd
 from fluffle.aggregator.coordinator.handlers.updates import UpdateHandler
-from fluffle.aggregator.coordinator.rounds import Grace, Rounds
+from fluffle.aggregator.coordinator.rounds import Round, Rounds
 from fluffle.aggregator.coordinator.run_state import RunState
 from fluffle.aggregator.coordinator.straggler_wait import StragglerWait
 from fluffle.aggregator.coordinator.turn_orders import ordered_retries, ordered_turns
 from fluffle.aggregator.coordinator.turns import Outlook
 from fluffle.aggregator.coordinator.version_attempts import ASK_AGAIN
 from fluffle.aggregator.coordinator.version_decision import (
-    Abort,
     Close,
     Decision,
     DecisionRules,
     End,
-    EndRound,
     Situation,
     Wait,
     decide,
@@ -84,22 +82,22 @@ class RunScheduler:
             self._rounds.start_first(now)
             # Decide before turns are issued, so that new turns can train for the next version.
             assumed: Outlook = "answers" if run.experiment.task.clients else "complete"
-            grace = self._rounds.grace(now)
-            decision = self._decide(assumed, grace, now)
+            state = self._rounds.state(self._is_full(run.buffer.held), now)
+            decision = self._decide(assumed, state, now)
             if isinstance(decision, Wait) and decision.until > now:
                 run.turns.resting = decision.reason in ("behind", "second") or self._lacks_others()
-                if grace is None and not run.turns.resting:
-                    run.turns.between_rounds.clear()  # they must fill the buffer
+                if not run.turns.resting and self._needs_answered(now):
+                    run.turns.between_rounds.clear()
                 yield from self._checkpoints.save_if_enough()
                 yield from self._issue_turns(now)
                 if run.experiment.samples_secretly and run.turns.has_sample_ended(run.version):
                     yield from self._end_sampled_cohort(now)
                     continue
                 if (outlook := self._outlook()) != assumed:
-                    decision = self._decide(outlook, grace, now)
+                    decision = self._decide(outlook, state, now)
             yield from self._carry_out(decision, now)
-            if grace is not None and isinstance(decision, Wait):
-                run.timers.decide_at = min(run.timers.decide_at, grace.until)
+            if state.wait is not None and isinstance(decision, Wait):
+                run.timers.decide_at = min(run.timers.decide_at, state.wait.until)
             if isinstance(decision, Close) and run.is_masked:
                 return  # the helper's answer makes the version
 
@@ -110,24 +108,19 @@ class RunScheduler:
             own = min(own, self._dispatcher.look_at)
         return CallAt(min(own, self._versions.due_at()))
 
-    def _decide(self, pool: Outlook, grace: Grace | None, now: float) -> Decision:
+    def _decide(self, pool: Outlook, state: Round, now: float) -> Decision:
         run = self._run
         held = run.buffer.held
         situation = Situation(
-            version=run.version,
             updates=held.updates,
             answered=held.clients,
-            is_full=self._is_full(held),
+            is_full=state.has_quorum,
             deadline=run.timers.deadline,
             roster=run.turns.roster,
             pool=pool,
-            straggler_wait=self._straggler_wait,
             possible=self._possible_updates(),
             awaits_workers=self._dispatcher.holds_round(now),
-            grace=grace,
-            has_unpublished=run.turns.unpublished > 0,
-            counted=run.updates,
-            has_idle_clients=bool(run.turns.between_rounds),
+            grace=state.wait,
         )
         return decide(self._rules, situation, now)
 
@@ -142,6 +135,18 @@ class RunScheduler:
         if not self._uses_trigger or held.updates < self._min_updates:
             return False
         return call_plugin("trigger", self._trigger, lambda: bool(self._trigger.due(held)))
+
+    def _needs_answered(self, now: float) -> bool:
+        """Returns whether clients that wait for the next round should train on."""
+        run = self._run
+        if not run.turns.between_rounds or self._rounds.has_spares(now):
+            return True
+        roster = run.turns.roster
+        at_work = len(roster.among("asked")) + len(roster.among("working"))
+        if not run.experiment.has_grace and not at_work:
+            return True
+        quorum = run.experiment.aggregation.quorum or self._min_updates
+        return run.buffer.size + at_work < quorum
 
     def _lacks_others(self) -> bool:
         """Returns whether the version has long waited for clients that are not in the buffer. A
@@ -163,22 +168,12 @@ class RunScheduler:
     def _carry_out(self, decision: Decision, now: float) -> Iterator[Effect]:
         """Carry out a decision. Sets ``wait`` if nothing more can be done now."""
         run = self._run
-        if isinstance(decision, EndRound):
-            yield from self._versions.end_round(now)
-        elif isinstance(decision, Close) and not decision.ends_round:
-            yield from self._versions.make(decision.closed_by, now, ends_round=False)
-        elif isinstance(decision, Close):
+        if isinstance(decision, Close):
             if decision.closed_by == "failures":
                 self._failures.end_row()
             yield from self._versions.close_buffer(decision.closed_by, now)
-        elif isinstance(decision, Abort):
-            arrived = f"only {run.buffer.size} of {run.experiment.quorum} updates had arrived"
-            yield from self._end.finish("aborted", f"{arrived} at the deadline", now)
         elif isinstance(decision, End):
-            end = self._end
-            yield from end.finish_as_planned(now) if decision.is_planned else end.lack_sites(now)
-        elif decision.until <= now and run.turns.unpublished:
-            yield from self._versions.end_round(now)
+            yield from self._finish(decision, now)
         elif decision.until <= now:
             yield from self._ask_again(now)
         elif self._needs_failed(decision) and self._failures.tried_enough:
@@ -194,6 +189,14 @@ class RunScheduler:
             self.wait = decision
             run.timers.decide_at = decision.until
             self._straggler_wait.has_waited |= decision.reason == "behind"
+
+    def _finish(self, end: End, now: float) -> Iterator[Effect]:
+        run = self._run
+        if end.reason == "deadline":
+            arrived = f"only {run.buffer.size} of {run.experiment.quorum} updates had arrived"
+            return self._end.finish("aborted", f"{arrived} at the deadline", now)
+        is_planned = end.reason == "planned"
+        return self._end.finish_as_planned(now) if is_planned else self._end.lack_sites(now)
 
     def _needs_failed(self, wait: Wait) -> bool:
         return wait.reason == "failed" and self._versions.due_at() == math.inf
@@ -215,7 +218,7 @@ class RunScheduler:
     def _issue_turns(self, now: float) -> Iterator[Effect]:
         run = self._run
         for_client = getattr(run.strategy, "for_client", None)
-        for route, retries in self._dispatcher.take(run.published, now).items():
+        for route, retries in self._dispatcher.take(run.version, now).items():
             turns = ordered_retries(
                 run.experiment, for_client, run.buffer.state, run.turns, retries
             )

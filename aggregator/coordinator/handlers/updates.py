@@ -22,7 +22,6 @@ from fluffle.aggregator.coordinator.liveness import LivenessTracker
 from fluffle.aggregator.coordinator.rejection_groups import ADVICE, OF_THE_TRAINING, OF_THEIR_TIME
 from fluffle.aggregator.coordinator.rounds import Rounds
 from fluffle.aggregator.coordinator.run_state import RunState
-from fluffle.aggregator.coordinator.straggler_wait import StragglerWait
 from fluffle.aggregator.coordinator.worker_failures import WorkerFailures
 from fluffle.aggregator.strategies.extras import is_built_in, uses_time
 from fluffle.schemas import ClientUpdate
@@ -38,7 +37,6 @@ class UpdateHandler:
         run: RunState,
         admission: UpdateAdmission,
         liveness: LivenessTracker,
-        straggler_wait: StragglerWait,
         rounds: Rounds,
         failures: FailedTrainings,
         failure_handler: FailureHandler,
@@ -50,7 +48,6 @@ class UpdateHandler:
         self._run = run
         self._admission = admission
         self._liveness = liveness
-        self._straggler_wait = straggler_wait
         self._rounds = rounds
         self._failures = failures
         self._failure_handler = failure_handler
@@ -78,8 +75,7 @@ class UpdateHandler:
             run.rest.count(record, self._admission.changes.is_new_in(record), now)
             yield from self._admission.changes.count(record, run.version + 1)
         yield Hold(update.update_id)
-        run.turns.note_contribution(update, run.published)
-        self._straggler_wait.note_examples(update.client, update.examples)
+        run.turns.note_contribution(update, run.version)
         self._rounds.note_answer(update, now)
         self._failures.end_row()
         self._dispatcher.counted(update)
@@ -93,7 +89,7 @@ class UpdateHandler:
     def has_answered(self, site: str) -> bool:
         """Returns whether this site has nothing to train until another version is published."""
         has_its_sum = self._run.is_masked and site in self._run.buffer.held.clients
-        return has_its_sum or self._admission.residents.get(site) == self._run.published
+        return has_its_sum or self._admission.residents.get(site) == self._run.version
 
     def possible_updates(self) -> float:
         """Returns at most how many more updates the open buffer can get, if all absent and failed
@@ -106,7 +102,7 @@ class UpdateHandler:
         return run.turns.possible_updates() + sum(
             1 if counts_once else run.version - self._admission.residents.get(site, -1)
             for site in run.experiment.residents
-            if site not in out and (run.turns.unpublished or not self.has_answered(site))
+            if site not in out and not self.has_answered(site)
         )
 
     def _reject(self, update: ClientUpdate, reason: str, now: float) -> Iterator[Effect]:
@@ -130,9 +126,9 @@ class UpdateHandler:
         run.turns.count_training(update)
         if is_site(client):
             run.rest.note_training(client)
-            is_newest = is_usable and update.base_version == run.published
+            is_newest = is_usable and update.base_version == run.version
             has_answered = is_newest or self.has_answered(client)
-            self._liveness.answers(client, update.base_version, run.published, now, has_answered)
+            self._liveness.answers(client, update.base_version, run.version, now, has_answered)
         else:
             run.turns.end_quarantine(client)
 

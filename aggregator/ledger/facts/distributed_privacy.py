@@ -74,7 +74,7 @@ def is_rounding_safe(experiment: Experiment) -> bool:
     found = clip_norm_and_sigma(experiment)
     assert table is not None
     assert found is not None
-    return found[1] * run_scale(table, experiment.quorum) >= FINEST * table.max_weight
+    return found[1] * run_scale(table, experiment.largest_sum) >= FINEST * table.max_weight
 
 
 def multipliers(ledger: LedgerReader, experiment: Experiment) -> list[float]:

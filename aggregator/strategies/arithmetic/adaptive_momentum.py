@@ -1,4 +1,4 @@
-"""The momentum of ``balanced`` and ``paced``. It is as strong as the model's path is straight.
+"""The momentum of ``paced``. It is as strong as the model's path is straight.
 
 A strategy computes a step u that is stable by itself. A *lap* is the number L of versions by which
 its deltas lag behind the model. Then::

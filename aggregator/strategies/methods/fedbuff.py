@@ -37,18 +37,6 @@ class FedBuff(Optimized, Summing):
         return add_all_to_buffer(state, rows)
 
 
-def rounds_note(experiment: Experiment) -> str | None:
-    """Returns a line for rounds with fedbuff, their default, because users expect FedAvg."""
-    if (experiment.participation.mode, experiment.aggregation.strategy) != ("cohort", "fedbuff"):
-        return None
-    note = "these rounds use fedbuff, so all clients count equally, whatever their sizes"
-    if experiment.privacy is not None:  # allows no weighting by examples
-        return note
-    if getattr(experiment.aggregation, "server_optimizer", "sgd") != "sgd":  # fedavg has none
-        return note
-    return f"{note}. To count them by their examples, set aggregation.strategy = 'fedavg'"
-
-
 class FedBuffParameters(OptimizerParameters):
     """Take a server step along the mean update. Stale updates count less than fresh updates."""
 

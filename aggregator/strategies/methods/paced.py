@@ -61,7 +61,7 @@ from fluffle.schemas import ClientUpdate, Experiment, Tensors
 #: The gain for s = 0. Its double must stay below pi / 2. Otherwise, a model whose clients reach
 #: their optimum in one training would swing more and more if a_i were not known.
 BASE_GAIN = 0.7
-#: The constant k of the momentum. It is lower than that of balanced, whose steps are less noisy.
+#: The constant k of the momentum.
 PUSH = 0.25
 #: The limits of the gain in formula 1. The last one is for updates whose a_i is not known.
 MIN_GAIN = 0.5
@@ -219,29 +219,7 @@ def _with_buffer(pace: Pace, weight: float, updates: int) -> Pace:
     )
 
 
-class PacedKeys(Parameters):
-    """What the tables of paced and balanced have in common."""
-
-    @property
-    def has_momentum(self) -> bool:
-        """Whether the formula has momentum. A user's subclass of an earlier release has none."""
-        return False
-
-    def default_quorum(self, clients: int) -> int:
-        """Returns a fifth of the clients, so that 100 versions are as much work as 20 rounds."""
-        return max(super().default_quorum(clients), clients // 5)
-
-    def paced(self, experiment: Experiment) -> Paced:
-        """Returns the strategy paced for a run in concurrent mode."""
-        clients = 1 if experiment.max_staleness == 0 else experiment.in_flight
-        waiting = experiment.everybody - experiment.in_flight
-        # The noise of [privacy] hides an update only if the update's weight is at most 1, and a
-        # masked update has no direction.
-        is_hidden = bool(experiment.privacy or experiment.secure_aggregation)
-        return Paced(clients, experiment.quorum, max(0, waiting), not is_hidden, self.has_momentum)
-
-
-class PacedParameters(PacedKeys):
+class PacedParameters(Parameters):
     """Take a step along the mean update. The more clients train at the same time, the smaller the
     step is, so that the model converges with any number of clients.
     """
@@ -264,3 +242,16 @@ class PacedParameters(PacedKeys):
         if experiment.participation.mode == "cohort":
             return FedBuff(Sgd(1.0), constant)
         return self.paced(experiment)
+
+    def default_quorum(self, clients: int) -> int:
+        """Returns a fifth of the clients, so that 100 versions are as much work as 20 rounds."""
+        return max(super().default_quorum(clients), clients // 5)
+
+    def paced(self, experiment: Experiment) -> Paced:
+        """Returns the strategy for a run in concurrent mode."""
+        clients = 1 if experiment.max_staleness == 0 else experiment.in_flight
+        waiting = experiment.everybody - experiment.in_flight
+        # The noise of [privacy] hides an update only if the update's weight is at most 1, and a
+        # masked update has no direction.
+        is_hidden = bool(experiment.privacy or experiment.secure_aggregation)
+        return Paced(clients, experiment.quorum, max(0, waiting), not is_hidden, self.has_momentum)

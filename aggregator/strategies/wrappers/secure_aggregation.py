@@ -8,13 +8,16 @@ With whole weights w_k, scaled words y_k and masks r_k (``fluffle.schemas.secure
     step:    the strategy's own step, with this sum in place of the buffer's sum
 
 Weights are whole numbers from 1 to W = ``max_weight``. n_k is the client's number of examples, or 1
-if all updates have the same weight. n is ``admission.max_examples`` or 1, and s(tau) is the
+if all updates have the same weight. n is the size of the largest client, and s(tau) is the
 strategy's weight of stale updates::
 
     a_k = max(1, round(W n_k / n)),   w_k = max(1, round(a_k s(tau_k)))
 
 The strategy divides by sum_k a_k / W, or by the number of updates if all updates have the same
 weight. Values that are not trained (batch-norm statistics) are averaged with weights w_k.
+
+n is ``admission.max_examples`` if clients add noise, or if this key is at most twice the size of
+the largest client in earlier versions. Otherwise, n is this size.
 
 Sums modulo 2^32 are exact, so the order of updates does not change them.
 
@@ -46,7 +49,8 @@ from fluffle.schemas.secure_masks import (
     from_fixed_point,
     masked_spec,
 )
-from fluffle.schemas.tables.secure_aggregation import run_scale
+from fluffle.schemas.tables.aggregation import DEFAULT
+from fluffle.schemas.tables.secure_aggregation import STATED_EXAMPLES, run_scale
 from fluffle.schemas.tables.update_steps import Noise
 from fluffle.schemas.tensors import FROZEN, Spec
 
@@ -55,6 +59,9 @@ _SEALS = "buffer/masked/seals"
 _WEIGHTS = "buffer/masked/weights"
 _SHARES = "buffer/masked/shares"
 _CLOSED = "buffer/masked/closed"
+#: The examples of the largest client in the buffer, and in all versions.
+_SEEN = "buffer/masked/largest"
+_LARGEST = "server/masked/largest"
 
 
 def whole_share(examples: float, most_examples: float, max_weight: int) -> int:
@@ -87,13 +94,15 @@ class Masked(Wrapper):
         aggregation = experiment.aggregation
         if table is None:
             return inner
-        by_examples = getattr(aggregation, "weighting", "uniform") == "examples"
+        is_default = aggregation.strategy == DEFAULT
+        weighting = "examples" if is_default and not experiment.counts_equally else "uniform"
+        by_examples = getattr(aggregation, "weighting", weighting) == "examples"
         return cls(
             inner,
             getattr(aggregation, "s", constant),
             experiment.admission.max_examples if by_examples else None,
             table.max_weight,
-            run_scale(experiment.secure_aggregation, experiment.quorum),
+            run_scale(experiment.secure_aggregation, experiment.largest_sum),
             bool(table.signing_keys),
             any(isinstance(step, Noise) for step in experiment.update or ()),
         )
@@ -118,18 +127,26 @@ class Masked(Wrapper):
         """Returns the expected names, dtypes and shapes of a masked update."""
         return masked_spec(model, self.signed)
 
-    def weight_of(self, examples: int, staleness: int) -> tuple[int, int]:
+    def weight_of(self, examples: int, staleness: int, largest: int = 0) -> tuple[int, int]:
         """Returns w_k, an update's weight in the masked sum, and a_k, the same weight without the
-        factor for staleness. Both are whole numbers.
+        factor for staleness. Both are whole numbers. largest: the largest size that is known.
         """
         share = self.max_weight
-        if self.most_examples is not None:
-            share = whole_share(examples, self.most_examples, self.max_weight)
+        if (most := self.most_examples) is not None:
+            if not self.noisy and most > (2 * largest or STATED_EXAMPLES):
+                most = max(largest, examples)
+            share = whole_share(examples, most, self.max_weight)
         return max(1, round(share * self.s(staleness))), share
 
     def accept(self, state: State, update: ClientUpdate, staleness: int) -> State:
         """Add the update to the buffer: Y <- Y + w y"""
-        weight, share = self.weight_of(update.examples, staleness)
+        seen = int(state.get(_SEEN, 0))
+        largest = int(state.get(_LARGEST, 0))
+        # Before the first version, the stated size is the better guess, if there is one.
+        if largest or (self.most_examples or 0) > STATED_EXAMPLES:
+            largest = max(largest, seen, update.examples)
+        weight, share = self.weight_of(update.examples, staleness, largest)
+        state[_SEEN] = np.array(max(seen, update.examples))
         words = np.asarray(update.tensors[WORDS], np.uint32)
         total = np.asarray(state.get(_TOTAL, np.zeros(words.shape, np.uint32)), np.uint32)
         if not total.flags.writeable:  # arrays from a checkpoint are read-only
@@ -170,6 +187,7 @@ class Masked(Wrapper):
         sums = from_fixed_point(total, model_of(state), self.scale * self.max_weight)
         return {
             **open_state,
+            _LARGEST: np.array(max(int(state.get(key, 0)) for key in (_LARGEST, _SEEN))),
             **{f"buffer/sum/{key}": values for key, values in sums.items()},
             "buffer/weight": np.array(weights.sum() / self.max_weight),
             "buffer/updates": np.array(float(weights.size)),

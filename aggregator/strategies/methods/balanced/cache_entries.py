@@ -5,14 +5,14 @@ buffer/new/<entry>/…  the mean of the client's updates in the open buffer
 server/gone/<entry>   a site that has left the run, until the next version forgets it
 
 The ledger keeps the deltas in its cache files, and records when a site has left. Time is measured
-in versions. So a replay gives the same bytes, whoever has joined or left. Large deltas are
+in rounds. So a replay gives the same bytes, whoever has joined or left. Large deltas are
 not in memory, so code that reads them calls ``release_pages``.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import dataclass, field
+from dataclasses import astuple, dataclass, field
 from pathlib import Path
 
 import numpy as np
@@ -42,11 +42,12 @@ class DeltaFacts:
 
     #: 0 if the client is forgotten.
     examples: float
-    staleness: float
-    #: The L2 norm of the delta.
+    #: The round in which it has arrived, and by how many rounds it was late.
+    round: float
+    lag: float
+    #: The L2 norm of the delta, and that of the client's delta before; 0 if there is none.
     length: float
-    #: Each formula has its own numbers here.
-    timing: tuple[float, ...] = ()
+    earlier_length: float
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,9 +62,7 @@ class LastDelta:
 
     def state(self, entry: str) -> State:
         """Returns the entry as arrays of a strategy's state."""
-        facts = self.facts
-        numbers = np.array([facts.examples, facts.staleness, *facts.timing, facts.length])
-        arrays = {_FACTS: numbers, _DELTA: self.sample, _BASE: self.base}
+        arrays = {_FACTS: np.array(astuple(self.facts)), _DELTA: self.sample, _BASE: self.base}
         return {f"{_CACHE}{entry}/{key}": a for key, a in (self.tensors | arrays).items()}
 
 
@@ -81,8 +80,7 @@ def last_deltas(state: State) -> dict[str, LastDelta]:
     """Returns the entries of all clients that have counted."""
     found = {}
     for entry, arrays in _by_entry(state, _CACHE).items():
-        examples, staleness, *timing, length = arrays.pop(_FACTS).tolist()
-        facts = DeltaFacts(examples, staleness, length, tuple(timing))
+        facts = DeltaFacts(*arrays.pop(_FACTS).tolist())
         sample = np.asarray(arrays.pop(_DELTA), np.float64)
         base = np.asarray(arrays.pop(_BASE), np.float64)
         found[entry] = LastDelta(facts, arrays, sample, base)

@@ -57,7 +57,7 @@ class CacheSpace:
         if lack := self._lack_of_space(weights):
             return f"The disk may become full: {lack}. {LESS_SPACE}"
         if (capacity := self.capacity(weights)) < FEW_CLIENTS:
-            return f"It has room for {capacity} clients (aggregation.max_cache_mb)"
+            return f"aggregation.max_cache_mb has room for the last updates of {capacity} clients"
         return None
 
     def _lack_of_space(self, weights: Tensors) -> str | None:

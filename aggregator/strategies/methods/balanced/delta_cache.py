@@ -1,4 +1,17 @@
-"""Decides which deltas the strategy balanced remembers, and adds them up.
+"""A round's mean delta from the last delta of every client, so that a late client keeps its share::
+
+    mean = t sum_i p_i a_i Delta_i / max(sum_i p_i a_i, P, 2/3)
+
+p_i is the client's share of the examples, and P is that of the clients that have answered in this
+round. a_i is 1 for a delta that is in time. For an older one, it is r^2 times the part that is
+still ahead. r is the length of this round's deltas as a part of their clients' earlier ones, but at
+most 1. It is 1 for a delta that opposes the new ones: they may have shrunk only because the model
+has moved away from this client. If the model stands still, all a_i are 1, so the model ends where
+FedAvg ends, however rarely a client answers.
+
+t rises to 1 as a round reaches the usual *turnout*, and at least a half. So a few clients make only
+a short step. Absent clients lower the momentum, because the model would otherwise forget them
+sooner.
 
 A delta stays until its client answers again or leaves the run. A delta that is ``UNUSUAL`` times as
 long as expected counts in one version and is not remembered, so it does its harm only once.
@@ -18,16 +31,15 @@ from __future__ import annotations
 import math
 from collections.abc import Collection, Iterable
 from dataclasses import replace
-from typing import NamedTuple
+from itertools import islice
 
 import numpy as np
 
 from fluffle.aggregator.expected_norm import STRAIGHT_LINE
 from fluffle.aggregator.mapped_tensors import release_pages
-from fluffle.aggregator.strategies.arithmetic.server_optimizers import ServerOptimizer
-from fluffle.aggregator.strategies.arithmetic.state_operations import is_non_trainable, server_step
+from fluffle.aggregator.strategies.arithmetic.state_operations import is_non_trainable
 from fluffle.aggregator.strategies.arithmetic.summation import Sum, add_all_scaled, squared_norm
-from fluffle.aggregator.strategies.arithmetic.trajectory import Trajectory, dot, sample
+from fluffle.aggregator.strategies.arithmetic.trajectory import dot, part_ahead, sample
 from fluffle.aggregator.strategies.base import State, model_of
 from fluffle.aggregator.strategies.methods.balanced.cache_entries import (
     DeltaFacts,
@@ -38,102 +50,140 @@ from fluffle.aggregator.strategies.methods.balanced.cache_entries import (
     pop_departed,
     with_entries,
 )
+from fluffle.aggregator.strategies.methods.balanced.round_step import Mean, Round, weight_for
 from fluffle.schemas import Tensors
 from fluffle.schemas.tensors import Array
 
 UNUSUAL = 3.0
-#: The name under which ledgers have stored the ``CacheLimits``.
+#: A client's first delta is compared with so many others.
+_PEERS = 64
+#: With less, a small client's new delta could take the place of a large client's old one.
+LEAST_DIVISOR = 2 / 3
+LEAST_TURNOUT = 0.5
+USUAL = 1.0
+#: A client counts as absent if it has not answered for so many rounds.
+ABSENT_ROUNDS = 4
+#: The number of all clients, and of the deltas that may be remembered. The state has these numbers,
+#: because a replay needs those of the run's start, whoever joins later.
 LIMITS = "server/course"
 
 #: Deltas, each with its factor in a step.
 Terms = list[tuple[float, Tensors]]
 
 
-class CacheLimits(NamedTuple):
-    """The state has these numbers, because a replay needs those of the run's start, whoever joins
-    later.
-    """
-
-    #: How many clients can train at the same time.
-    training: float
-    #: How many deltas may be remembered.
-    capacity: int
-
-    @classmethod
-    def of(cls, state: State) -> CacheLimits:
-        training, capacity, *_ = state[LIMITS].tolist()  # formula 1 stores further numbers
-        return cls(training, int(capacity))
-
-
 class LastDeltas:
     """The clients' last deltas between the closing of a buffer and the next version."""
 
-    def __init__(self, state: State, fades: bool = False) -> None:
-        """fades: whether outdated running statistics lose their weight."""
-        self._fades = fades
+    def __init__(self, state: State) -> None:
         self._state = dict(state)
         gone = pop_departed(self._state)
-        self.training, self._capacity = CacheLimits.of(state)
+        self._clients, self._capacity = map(int, state[LIMITS].tolist())
         self._model = model_of(state)
-        self.trajectory = self._trajectory_of(state)
-        self.version = float(self.trajectory.versions[-1])
-        #: The entries of the last version.
-        self.before = last_deltas(state)
         new = new_deltas(state)
-        #: The number of updates in the buffer.
-        self.updates = sum(one.updates for one in new.values())
-        self.new = {entry: one for entry, one in new.items() if entry not in gone}
-        self._changed = {entry: self._entry_for(entry, one) for entry, one in self.new.items()}
-        self.unusual = self._set_unusual_aside()
-        #: Whether a site that has counted until now has left the run.
-        self.has_lost_site = any(self.before[e].facts.examples for e in gone & self.before.keys())
-        self.forget(gone)
+        self._round = Round.of(state, (one.staleness for one in new.values()))
+        self._number = self._round.numbers.round
+        self._before = last_deltas(state)
+        self._changed = {e: self._entry_for(e, one) for e, one in new.items() if e not in gone}
+        self._unusual = self._set_unusual_aside()
+        self._has_lost_site = any(self._before[e].facts.examples for e in gone & {*self._before})
+        self._forget(gone)
 
-    def forget(self, entries: Collection[str]) -> None:
+    def step(self, rate: float) -> State:
+        """Returns the state of the next version."""
+        numbers = replace(self._round.numbers, turnout=self._turnout())
+        if self._unusual or self._has_lost_site:
+            numbers = replace(numbers, drops_momentum=1.0)
+        lags = [(last.facts.lag, last.facts.examples) for last in self._counting.values()]
+        usual = max(LEAST_TURNOUT, USUAL * numbers.usual_turnout)
+        weight = min(
+            weight_for(lags),
+            numbers.turnout / usual,
+        )
+        deltas = {e: self._unusual.get(e, last) for e, last in self._counting.items()}
+        factors = self._factors([last for last in deltas.values() if last.tensors], weight)
+        step = np.zeros_like(self._round.start)
+        for factor, last in factors:
+            step += factor * last.sample
+        terms = [(factor, last.tensors) for factor, last in factors]
+        shares = self._value_shares()
+        _, heaviest = max(shares, key=lambda pair: pair[0])
+        mean = Mean(
+            lambda key, part: _sum(terms, key, part),
+            step,
+            trust=weight * self._presence(),
+            value=lambda key, part: _sum(shares, key, part),
+            exact=heaviest.__getitem__,
+        )
+        state = self._round.following(self._state, mean, rate, numbers)
+        # Sites that have joined can make the entries too many. Those with the fewest examples go.
+        by_size = sorted(self._counting, key=lambda entry: -self._counting[entry].facts.examples)
+        self._forget(set(by_size[self._capacity :]))
+        return state | with_entries(self._state, self._changed)
+
+    def _forget(self, entries: Collection[str]) -> None:
         """Leave these clients out until they answer again."""
         for entry, last in self._with_examples().items():
             if entry in entries:
                 self._changed[entry] = LastDelta(replace(last.facts, examples=0.0))
-        #: The entries that count in the next version.
-        self.counting = self._with_examples()
-        self._examples = math.fsum(last.facts.examples for last in self.counting.values())
+        self._counting = self._with_examples()
+        self._examples = math.fsum(last.facts.examples for last in self._counting.values())
 
-    def share(self, last: LastDelta) -> float:
-        """Returns the client's share of the examples."""
+    def _share(self, last: LastDelta) -> float:
         return last.facts.examples / self._examples
 
-    def _following(self, terms: Terms, optimizer: ServerOptimizer) -> State:
-        """Returns the state of the next version, but with the present trajectory."""
-        shares = self._value_shares()
-        _, heaviest = max(shares, key=lambda pair: pair[0])
-        state = server_step(
-            self._state,
-            optimizer,
-            delta=lambda key, part: _sum(terms, key, part),
-            value=lambda key, part: _sum(shares, key, part),
-            exact=heaviest.__getitem__,
-        )
-        # Sites that have joined can make the entries too many. Those with the fewest examples go.
-        by_size = sorted(self.counting, key=lambda entry: -self.counting[entry].facts.examples)
-        self.forget(by_size[self._capacity :])
-        entries = with_entries(self._state, self._changed)
-        return {**state, **entries, LIMITS: self._state[LIMITS]}
+    def _answered(self) -> list[LastDelta]:
+        return [last for last in self._counting.values() if last.facts.round == self._number]
 
-    def _trajectory_of(self, state: State) -> Trajectory:
-        return Trajectory.of(state)
+    def _age(self, last: LastDelta) -> float:
+        return self._number - last.facts.round + last.facts.lag
 
-    def _timing(self, entry: str, new: NewDelta) -> tuple[float, ...]:
-        return (self.version,)
+    def _turnout(self) -> float:
+        """Returns the share of the examples, or else of the clients, that has answered."""
+        answered = self._answered()
+        share = math.fsum(map(self._share, answered))
+        return min(1.0, max(share, len(answered) / self._clients))
 
-    def _base_of(self, new: NewDelta) -> Sum:
-        """Returns the sample of the version from which the client has trained."""
-        return self.trajectory.point_at(new.staleness)
+    def _presence(self) -> float:
+        since = self._number - ABSENT_ROUNDS
+        absent = (last for last in self._counting.values() if last.facts.round < since)
+        return max(0.0, 1 - 2 * math.fsum(map(self._share, absent)))
+
+    def _shrinkage(self) -> float:
+        """Returns r."""
+        known = [last for last in self._answered() if last.facts.earlier_length]
+        now = math.fsum(self._share(last) * last.facts.length for last in known)
+        before = math.fsum(self._share(last) * last.facts.earlier_length for last in known)
+        return now / before if now < before else 1.0
+
+    def _factors(self, deltas: list[LastDelta], weight: float) -> list[tuple[float, LastDelta]]:
+        """Returns the deltas that move the model, each with its factor."""
+        start = self._round.start
+        shrinkage = self._shrinkage()
+        fresh = np.zeros_like(start)
+        for last in deltas:
+            if not self._age(last):
+                fresh += self._share(last) * last.sample
+        parts = []
+        for last in deltas:
+            part = self._share(last) * part_ahead(last.sample, start - last.base)
+            if self._age(last) and dot(last.sample, fresh) >= 0:
+                part *= shrinkage * shrinkage
+            parts.append(part)
+        answered = math.fsum(map(self._share, self._answered()))
+        divisor = max(math.fsum(parts), answered, LEAST_DIVISOR)
+        return [(weight * p / divisor, last) for p, last in zip(parts, deltas, strict=True) if p]
 
     def _entry_for(self, entry: str, new: NewDelta) -> LastDelta:
         trained = (a for key, a in sorted(new.tensors.items()) if not is_non_trainable(key))
-        length = math.sqrt(math.fsum(map(squared_norm, trained)))
-        facts = DeltaFacts(new.examples, new.staleness, length, self._timing(entry, new))
-        last = LastDelta(facts, new.tensors, sample(new.tensors, self._model), self._base_of(new))
+        facts = DeltaFacts(
+            examples=new.examples,
+            round=self._number,
+            lag=self._round.lag_of(new.staleness),
+            length=math.sqrt(math.fsum(map(squared_norm, trained))),
+            earlier_length=self._before[entry].facts.length if entry in self._before else 0.0,
+        )
+        base = self._round.base_of(new.staleness)
+        last = LastDelta(facts, new.tensors, sample(new.tensors, self._model), base)
         release_pages(new.tensors.values())
         return last
 
@@ -148,26 +198,26 @@ class LastDeltas:
             if last.facts.length > UNUSUAL * self._expected_length(entry, counting)
         }
         for entry, last in unusual.items():
-            earlier = self.before.get(entry, LastDelta(last.facts))
+            earlier = self._before.get(entry, LastDelta(last.facts))
             self._changed[entry] = replace(earlier, facts=last.facts)
         return unusual
 
     def _expected_length(self, entry: str, counting: dict[str, LastDelta]) -> float:
         """Returns the length of the client's earlier delta, or else the usual one of the others."""
-        if entry in self.before:
-            return self.before[entry].facts.length
-        others = (last.facts for name, last in counting.items() if name != entry)
+        if entry in self._before:
+            return self._before[entry].facts.length
+        others = islice((last.facts for name, last in counting.items() if name != entry), _PEERS)
         peers = [(other.length, other.examples) for other in others]
         expected = STRAIGHT_LINE.expected(peers, counting[entry].facts.examples)
         return math.inf if expected is None else expected
 
     def _with_examples(self) -> dict[str, LastDelta]:
-        entries = sorted((self.before | self._changed).items())
+        entries = sorted((self._before | self._changed).items())
         return {entry: last for entry, last in entries if last.facts.examples}
 
     def _value_shares(self) -> Terms:
         """Returns the terms for the values that are not trained."""
-        known = [last for last in self.counting.values() if last.tensors]
+        known = [last for last in self._counting.values() if last.tensors]
         terms = [(last.facts.examples * self._freshness(last), last.tensors) for last in known]
         total = math.fsum(weight for weight, _ in terms)
         shares = [(weight / total, tensors) for weight, tensors in terms if weight]
@@ -177,9 +227,8 @@ class LastDeltas:
         """Returns f_i. Running statistics describe the weights along the client's training, and are
         wrong for a model that has gone further than this training went.
         """
-        way = self.trajectory.points[-1] - last.base
-        gone = dot(way, way)
-        if not (gone and self._fades):
+        way = self._round.start - last.base
+        if not (gone := dot(way, way)):
             return 1.0
         trained = last.facts.length * last.facts.length
         ratio = gone / trained if trained else math.inf

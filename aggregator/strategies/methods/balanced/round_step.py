@@ -1,274 +1,217 @@
-"""The step of ``balanced``: the mean of all clients' last deltas, with Nesterov's momentum.
+"""The step of ``balanced``: a round's mean delta, with Nesterov's momentum.
 
-A round begins at the model y, from which its clients train. Each version is the model with which
-the round would end if no further update came::
+A round begins at the model y, from which its clients train. A prime marks the last round::
 
-    D = w sum_i p_i a_i Delta_i / max(sum_i p_i a_i, P, 2/3)
+    D = eta w (the round's mean delta)
     v = D + beta' v'
     x = y + D + beta v
 
-p_i is the client's share of the examples, and P is that of the clients that have answered in this
-round. A prime marks a value of the last round. The strategy is not told when a round ends. It sees
-this when an update is based on a later version than y.
+If all clients answer, the mean is FedAvg's step. Of a late delta, it has only the part that is
+still ahead of y. If most deltas arrive L rounds late, the model would swing, so
+w = 1 / (1 + 1.5 L).
 
-a_i is 1 for a delta that began at y. So if all clients answer, D is FedAvg's step. For an older
-delta, it is r^2 times the part that is still ahead, as in ``paced``. r is the length of this
-round's deltas as a part of their clients' earlier ones, but at most 1. It is 1 for a delta that
-opposes those from y: they may have shrunk only because the model has moved away from this client.
-If the model stands still, all a_i are 1, so the model ends where FedAvg ends, however rarely a
-client answers.
+beta is w times ``FOLLOW_UP`` |D| / |D'|, so there is less momentum when the steps shrink. Its limit
+begins at 0 and rises slowly, so that the momentum can overshoot by little more than the model is
+already ahead of FedAvg. For this reason, clients can train from the very model that is measured and
+exported. When a step turns back, there is no momentum, and the limit begins at 0 again.
 
-w rises to 1 as a round reaches the last round's *turnout*, and at least a half. So a few clients
-make only a short step. If most deltas arrive L rounds late, the model would swing, so w is also at
-most 1 / (1 + 1.5 L). L is the median by examples. If the clients start together, it is the first
-quartile, because half of them are often late without harm.
-
-beta is w times ``FOLLOW_UP`` times the way that D goes on in the last round's direction, as a part
-of |D'|. So there is less momentum when the steps shrink, and none when they turn back or are only
-noise. Its limit rises slowly in the first rounds, so that the momentum can overshoot by little more
-than the model is already ahead of FedAvg. For this reason, clients can train from the very model
-that is measured and exported. The limit falls with the share of the absent clients, whom the model
-would otherwise forget sooner.
+A quorum or a deadline that the experiment sets can make a version before all clients had their
+time. It is the model with which the round would end if no further update came. The round then goes
+on, and the next version corrects D, until an update arrives that has trained such a version.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import astuple, dataclass, replace
-from typing import NamedTuple
+from typing import NamedTuple, Self
 
 import numpy as np
 
 from fluffle.aggregator.strategies.arithmetic.server_optimizers import Slots
-from fluffle.aggregator.strategies.arithmetic.state_operations import with_model
+from fluffle.aggregator.strategies.arithmetic.state_operations import server_step, with_model
 from fluffle.aggregator.strategies.arithmetic.summation import Sum
-from fluffle.aggregator.strategies.arithmetic.trajectory import Trajectory, dot, part_ahead
+from fluffle.aggregator.strategies.arithmetic.trajectory import Trajectory, dot, sample
 from fluffle.aggregator.strategies.base import State, model_of
-from fluffle.aggregator.strategies.methods.balanced.cache_entries import (
-    LastDelta,
-    NewDelta,
-    new_deltas,
-)
-from fluffle.aggregator.strategies.methods.balanced.delta_cache import LastDeltas, Terms
 from fluffle.schemas import Tensors
+from fluffle.schemas.tensors import Array
 
 #: The limit of beta in the first rounds, and at last in all others.
-MOST_MOMENTUM = (0.0, 0.1, 0.3, 0.55, 0.7)
+MOST_MOMENTUM = (0.0, 0.1, 0.3, 0.55, 0.7, 0.8)
 FOLLOW_UP = 1.5
-#: With less, a small client's new delta could take the place of a large client's old one.
-LEAST_DIVISOR = 2 / 3
-#: A client counts as absent if it has not answered for so many rounds.
-ABSENT_ROUNDS = 4
+#: beta falls to 0 as the cosine between D and the last round's way falls to -1 / ``TURN``.
+TURN = 4.0
+C0 = 1.0
+RESTART = 1
+#: A usual round is a mean over about so many.
+USUAL_ROUNDS = 4
+#: L is this quantile, because half of the deltas are often late without harm.
+LAG_QUANTILE = 0.25
 
-_ROUND = "server/round/numbers"
-#: For each round of the trajectory, the version that is its y.
-_STARTS = "server/round/starts"
-#: For each entry of the cache, in their order, the factor of its delta in D.
-_FACTORS = "server/round/factors"
+_NUMBERS = "server/round/numbers"
+#: Samples of y', y and D.
+_SAMPLES = "server/round/samples"
+#: The prefix of D, in a run whose rounds can have several versions.
+_STEP = "server/d/"
 
 
 @dataclass(frozen=True, slots=True)
-class _Round:
-    """The round of the newest version."""
+class Numbers:
+    """What the strategy knows of the newest version's round."""
 
-    #: The quantile that L is. It never changes.
-    quantile: float
-    version: float = 0.0
+    #: The round's number, the version that is its y, and how many versions the last round had.
+    round: float = 0.0
+    start: float = 0.0
+    last_versions: float = 1.0
     beta: float = 0.0
-    #: |D| and |D'|
-    length: float = 0.0
+    #: For how many rounds the steps have not turned back, before this round and with it.
+    last_run: float = 0.0
+    run: float = 0.0
+    #: |D'|
     last_length: float = 0.0
-    #: 1 if v has a delta that must not act again: an unusual one, or that of a site that has left.
+    #: 1 if v has a delta that must not act again.
     drops_momentum: float = 0.0
-    #: The part of the clients that has answered in this round, and in the last.
+    #: How much has answered in this round, how much usually does, and the divisor of D.
     turnout: float = 0.0
-    last_turnout: float = 0.0
+    usual_turnout: float = 0.0
+    divisor: float = 0.0
 
 
-class _Timing(NamedTuple):
-    #: The round in which a client's last update has arrived, and that from which it began.
-    round: float
-    base: float
-    #: The length of the client's delta before; 0 if there is none.
-    earlier_length: float
+class Mean(NamedTuple):
+    """D, without eta."""
 
-
-def _timing(last: LastDelta) -> _Timing:
-    return _Timing(*last.facts.timing)
+    #: Returns a slice of a tensor. ``carried`` times the D of the newest version is added to it.
+    delta: Callable[[str, slice], Sum]
+    sample: Sum
+    #: The factor of beta.
+    trust: float
+    carried: float = 0.0
+    #: As for ``server_step``.
+    value: Callable[[str, slice], Sum] | None = None
+    exact: Callable[[str], Array] | None = None
 
 
 @dataclass(frozen=True, slots=True)
 class _Nesterov:
-    """The server optimizer of one version. Its delta is the change of D."""
+    """The server optimizer of one version."""
 
+    has_step: bool
+    rate: float = 1.0
     beta: float = 0.0
     #: That of the newest version.
     last_beta: float = 0.0
-    begins_round: bool = False
+    begins_round: bool = True
+    carried: float = 0.0
 
     def start(self) -> Mapping[str, float]:
-        return {"v": 0.0}
+        return {"v": 0.0, "d": 0.0} if self.has_step else {"v": 0.0}
 
     def apply(self, x: Sum, delta: Sum, slots: Slots) -> tuple[Sum, Slots]:
-        before = slots["v"]
+        d, before = self.rate * delta, slots["v"]
         if self.begins_round:
-            v = self.last_beta * before + delta
-            return x + delta + self.beta * v, {"v": v}
-        v = before + delta
-        return x + delta + (self.beta * v - self.last_beta * before), {"v": v}
+            v = self.last_beta * before + d
+            x = x + d + self.beta * v
+        else:
+            d += self.carried * slots["d"]
+            v = before + (d - slots["d"])
+            x = x + (d - slots["d"]) + (self.beta * v - self.last_beta * before)
+        return x, {"v": v, "d": d} if self.has_step else {"v": v}
 
 
-def first_round(weights: Tensors, has_rounds: bool) -> State:
-    """Returns the state at version 0. has_rounds: whether the clients start together."""
-    first = _Round(quantile=0.25 if has_rounds else 0.5)
-    own = {_ROUND: np.array(astuple(first)), _STARTS: np.zeros(1), _FACTORS: np.zeros(0)}
-    return with_model(weights, _Nesterov()) | Trajectory.starting_at(weights).state | own
+def first_round(weights: Tensors, is_split: bool) -> State:
+    """Returns the state at version 0. is_split: whether a round can have several versions."""
+    start = sample(weights, weights)
+    own = {_NUMBERS: np.array(astuple(Numbers())), _SAMPLES: np.array([start, start, 0 * start])}
+    return with_model(weights, _Nesterov(is_split)) | Trajectory.starting_at(weights).state | own
 
 
 def has_round_step(state: State) -> bool:
     """Returns whether ``first_round`` has made the first state of this run."""
-    return _ROUND in state
+    return _SAMPLES in state
 
 
-def next_version(state: State, fades: bool) -> State:
-    """Returns the state of the next version. fades: as for ``LastDeltas``."""
-    return _Step(state, fades).following()
+@dataclass(frozen=True, slots=True)
+class Round:
+    """The round of the open buffer."""
 
+    numbers: Numbers
+    trajectory: Trajectory
+    #: Samples of y', y, and of the D that the round has so far.
+    last_start: Sum
+    start: Sum
+    step: Sum
+    is_split: bool
+    is_new: bool
 
-class _Step(LastDeltas):
-    """Here, the trajectory has the y of each round, so its ``version`` counts rounds."""
-
-    def __init__(self, state: State, fades: bool) -> None:
-        self._round = _Round(*state[_ROUND].tolist())
-        self._starts = np.asarray(state[_STARTS], np.float64)
-        bases = [self._round.version - new.staleness for new in new_deltas(state).values()]
-        self._begins_round = bool(max(bases, default=0.0) > self._starts[-1])
-        super().__init__(state, fades)
-
-    def following(self) -> State:
-        before = now = self._round
-        if self._begins_round:
-            now = replace(
-                before, last_length=before.length, last_turnout=before.turnout, drops_momentum=0.0
+    @classmethod
+    def of(cls, state: State, stalenesses: Iterable[float]) -> Self:
+        """stalenesses: those of the buffer's updates."""
+        numbers = Numbers(*state[_NUMBERS].tolist())
+        trajectory = Trajectory.of(state).ending_at(model_of(state))
+        version = float(trajectory.versions[-1])
+        last_start, start, step = np.asarray(state[_SAMPLES], np.float64)
+        is_split = any(key.startswith(_STEP) for key in state)
+        has_later_base = any(version - staleness > numbers.start for staleness in stalenesses)
+        if version and (has_later_base or not is_split):
+            numbers = Numbers(
+                round=numbers.round + 1,
+                start=version,
+                last_versions=version - numbers.start,
+                beta=numbers.beta,
+                last_run=numbers.run,
+                last_length=math.sqrt(dot(step, step)),
+                usual_turnout=_usual(numbers.usual_turnout, numbers.turnout),
             )
-        if self.unusual or self.has_lost_site:
-            now = replace(now, drops_momentum=1.0)
-        deltas = {e: self.unusual.get(e, last) for e, last in self.counting.items()}
-        deltas = {entry: last for entry, last in deltas.items() if last.tensors}
-        now = replace(now, turnout=self._turnout())
-        weight = min(1.0, now.turnout / max(0.5, now.last_turnout))
-        weight = min(weight, 1 / (1 + 1.5 * self._lag()))
-        factors = self._factors(deltas, weight)
-        step = np.zeros_like(self.trajectory.points[-1])
-        for entry, factor in factors.items():
-            step += factor * deltas[entry].sample
-        beta = weight * self._momentum(step, now)
-        optimizer = _Nesterov(beta, before.beta, self._begins_round)
-        state = self._following(self._change(deltas, factors), optimizer)
+            last_start, start, step = start, trajectory.points[-1], 0 * step
+        return cls(numbers, trajectory, last_start, start, step, is_split, numbers.start == version)
 
-        now = replace(now, version=now.version + 1, beta=beta, length=math.sqrt(dot(step, step)))
-        remembered = self.counting.keys() - self.unusual.keys()
-        entries = sorted(self.before | self._changed)
-        kept = [factors.get(entry, 0.0) if entry in remembered else 0.0 for entry in entries]
-        own = {_ROUND: np.array(astuple(now)), _STARTS: self._starts, _FACTORS: np.array(kept)}
-        return state | self.trajectory.state | own
+    def base_of(self, staleness: float) -> Sum:
+        """Returns the sample of the version from which an update has begun."""
+        return self.trajectory.point_at(staleness)
 
-    def _answered(self) -> list[LastDelta]:
-        return [last for last in self.counting.values() if _timing(last).round == self.version]
+    def lag_of(self, staleness: float) -> float:
+        """Returns how many rounds an update is late."""
+        base = float(self.trajectory.versions[-1]) - staleness
+        return max(0.0, self.numbers.start - base) // self.numbers.last_versions
 
-    def _turnout(self) -> float:
-        """Returns the share of the examples, or else of the clients, that has answered."""
-        answered = self._answered()
-        share = math.fsum(map(self.share, answered))
-        return min(1.0, max(share, len(answered) / self.training))
+    def following(self, state: State, mean: Mean, rate: float, numbers: Numbers) -> State:
+        """Returns the state of the next version. numbers: those of the round with this buffer."""
+        step = rate * mean.sample + mean.carried * self.step
+        beta, run = self._momentum(step)
+        beta *= 0.0 if numbers.drops_momentum else mean.trust
+        optimizer = _Nesterov(self.is_split, rate, beta, numbers.beta, self.is_new, mean.carried)
+        state = server_step(state, optimizer, mean.delta, mean.value, exact=mean.exact)
+        state[_NUMBERS] = np.array(astuple(replace(numbers, beta=beta, run=run)))
+        state[_SAMPLES] = np.array([self.last_start, self.start, step])
+        return state | self.trajectory.continued_to(model_of(state)).state
 
-    def _lag(self) -> float:
-        """Returns L."""
-        ages = sorted(
-            (_timing(last).round - _timing(last).base, last.facts.examples)
-            for last in self.counting.values()
-        )
-        rest = math.fsum(examples for _, examples in ages) * self._round.quantile
-        for age, examples in ages:
-            if (rest := rest - examples) <= 0:
-                return age
-        return 0.0
+    def _momentum(self, step: Sum) -> tuple[float, float]:
+        """Returns beta, and for how many rounds the steps have not turned back."""
+        numbers = self.numbers
+        way = self.start - self.last_start
+        length = math.sqrt(dot(step, step))
+        lengths = length * math.sqrt(dot(way, way))
+        if not (0 < lengths < math.inf and numbers.last_length):
+            return 0.0, 0.0
+        goes_on = min(1.0, max(0.0, C0 + TURN * dot(step, way) / lengths))
+        run = min(len(MOST_MOMENTUM) - 1, (goes_on if RESTART else 1) * (numbers.last_run + 1))
+        most = MOST_MOMENTUM[round(run)]
+        return goes_on * min(most, FOLLOW_UP * length / numbers.last_length), run
 
-    def _shrinkage(self) -> float:
-        """Returns r."""
-        known = [last for last in self._answered() if _timing(last).earlier_length]
-        now = math.fsum(self.share(last) * last.facts.length for last in known)
-        before = math.fsum(self.share(last) * _timing(last).earlier_length for last in known)
-        return now / before if now < before else 1.0
 
-    def _factors(self, deltas: Mapping[str, LastDelta], weight: float) -> dict[str, float]:
-        """Returns the factor of each delta in D."""
-        start = self.trajectory.points[-1]
-        shrinkage = self._shrinkage()
-        fresh = np.zeros_like(start)
-        for last in deltas.values():
-            if _timing(last).base == self.version:
-                fresh += self.share(last) * last.sample
-        parts = {}
-        for entry, last in deltas.items():
-            parts[entry] = self.share(last)
-            if age := self.version - _timing(last).base:
-                if dot(last.sample, fresh) >= 0:
-                    parts[entry] *= 1 - min(1.0, age) * (1 - shrinkage * shrinkage)
-                parts[entry] *= part_ahead(last.sample, start - last.base)
-        answered = math.fsum(map(self.share, self._answered()))
-        divisor = max(math.fsum(parts.values()), answered, LEAST_DIVISOR)
-        return {entry: weight * part / divisor for entry, part in parts.items() if part}
+def weight_for(lags: Iterable[tuple[float, float]]) -> float:
+    """Returns w. lags: how many rounds each delta is late, with its weight."""
+    lags = sorted(lags)
+    rest = LAG_QUANTILE * math.fsum(weight for _, weight in lags)
+    for lag, weight in lags:
+        if (rest := rest - weight) <= 0:
+            return 1 / (1 + 1.5 * lag)
+    return 1.0
 
-    def _momentum(self, step: Sum, now: _Round) -> float:
-        way = self.trajectory.change_since(1)
-        divisor = math.sqrt(dot(way, way)) * now.last_length
-        if now.drops_momentum or not 0 < divisor < math.inf:
-            return 0.0
-        most = MOST_MOMENTUM[min(int(self.version), len(MOST_MOMENTUM) - 1)] * self._presence()
-        return min(most, max(0.0, FOLLOW_UP * dot(step, way) / divisor))
 
-    def _presence(self) -> float:
-        since = self.version - ABSENT_ROUNDS
-        absent = (last for last in self.counting.values() if _timing(last).round < since)
-        return max(0.0, 1 - 2 * math.fsum(map(self.share, absent)))
-
-    def _change(self, deltas: Mapping[str, LastDelta], factors: Mapping[str, float]) -> Terms:
-        """Returns the terms of D, less those that the round's earlier versions have applied."""
-        stored = zip(self.before, self._state[_FACTORS].tolist(), strict=True)
-        applied = {} if self._begins_round else dict(stored)
-        terms: Terms = []
-        for entry, factor in factors.items():
-            known = 0.0 if entry in self.new else applied.pop(entry, 0.0)
-            terms.append((factor - known, deltas[entry].tensors))
-        terms += [(-factor, self.before[entry].tensors) for entry, factor in applied.items()]
-        return [(factor, tensors) for factor, tensors in terms if factor]
-
-    def _trajectory_of(self, state: State) -> Trajectory:
-        before = Trajectory.of(state)
-        if not self._begins_round:
-            return before
-        trajectory = before.continued_to(model_of(state))
-        kept = self._starts[np.isin(before.versions, trajectory.versions)]
-        self._starts = np.append(kept, self._round.version)
-        return trajectory
-
-    def _timing(self, entry: str, new: NewDelta) -> _Timing:
-        earlier_length = self.before[entry].facts.length if entry in self.before else 0.0
-        return _Timing(self.version, self._round_of(new), earlier_length)
-
-    def _base_of(self, new: NewDelta) -> Sum:
-        return self.trajectory.point_at(self.version - self._round_of(new))
-
-    def _round_of(self, new: NewDelta) -> float:
-        """Returns the round of a delta's base version. Unlike np.interp, this has the same bits on
-        every machine.
-        """
-        base = max(0.0, self._round.version - new.staleness)
-        at = int(np.searchsorted(self._starts, base, side="right")) - 1
-        starts, rounds = self._starts[at : at + 2], self.trajectory.versions[at : at + 2]
-        if len(starts) == 1:
-            return self.version
-        part = (base - starts[0]) / (starts[1] - starts[0])
-        return float(rounds[0] + part * (rounds[1] - rounds[0]))
+def _usual(usual: float, turnout: float) -> float:
+    """Returns a running mean in which each round counts by its size."""
+    if not usual:
+        return turnout
+    return usual + (turnout - usual) * turnout / (turnout + USUAL_ROUNDS * usual)

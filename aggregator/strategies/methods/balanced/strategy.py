@@ -1,72 +1,60 @@
-"""Balanced, Fluffle's default: a client counts by its examples, however often it answers.
+"""Balanced, Fluffle's default: a client counts by its examples, however fast it is.
 
-The strategy remembers the last delta of every client (``delta_cache``), and steps along their mean
-with a momentum (``round_step``). The coordinator lets the clients start together (``rounds``).
+Each round moves the model along a mean delta, with a momentum (``round_step``). The mean needs only
+the round's weighted sum (``round_sum``). Where the last delta of every client can be remembered, it
+stands in for a late client (``delta_cache``). The coordinator's ``rounds`` says when a round ends.
 
 benchmarks/defaults compares the strategy with synchronous rounds.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass
-from typing import Any, Literal
+from typing import ClassVar, Literal
 
 import numpy as np
 
 from fluffle.aggregator.disk_space import Disk
-from fluffle.aggregator.strategies.arithmetic.adaptive_momentum import with_momentum
 from fluffle.aggregator.strategies.arithmetic.server_optimizers import Sgd
-from fluffle.aggregator.strategies.arithmetic.staleness_weights import constant
-from fluffle.aggregator.strategies.arithmetic.state_operations import Plain, with_model
-from fluffle.aggregator.strategies.arithmetic.trajectory import Trajectory
-from fluffle.aggregator.strategies.base import State, Strategy, model_of, unwrap_strategy
+from fluffle.aggregator.strategies.arithmetic.state_operations import Plain
+from fluffle.aggregator.strategies.base import (
+    Parameters,
+    State,
+    Strategy,
+    Summing,
+    model_of,
+    unwrap_strategy,
+)
 from fluffle.aggregator.strategies.methods.balanced.cache_entries import add_new, mark_departed
-from fluffle.aggregator.strategies.methods.balanced.cache_space import CACHE_MB, CacheSpace
-from fluffle.aggregator.strategies.methods.balanced.delta_cache import LIMITS, CacheLimits
-from fluffle.aggregator.strategies.methods.balanced.earlier import (
-    first_formula,
-    fourth_formula,
-    second_formula,
-)
-from fluffle.aggregator.strategies.methods.balanced.round_step import (
-    first_round,
-    has_round_step,
-    next_version,
-)
+from fluffle.aggregator.strategies.methods.balanced.cache_space import CacheSpace
+from fluffle.aggregator.strategies.methods.balanced.delta_cache import LIMITS, LastDeltas
+from fluffle.aggregator.strategies.methods.balanced.round_step import first_round
+from fluffle.aggregator.strategies.methods.balanced.round_sum import add_to_sum, step_by_sum
 from fluffle.aggregator.strategies.methods.fedopt import FedOpt
-from fluffle.aggregator.strategies.methods.paced import PacedKeys
 from fluffle.base.sizes import MB
 from fluffle.schemas import ClientUpdate, Experiment, Tensors
-from fluffle.schemas.consistency.selection_and_trigger import UNIFORM, UPDATES
 from fluffle.schemas.table_base import Positive
+from fluffle.schemas.tables.aggregation import FORMULA
 
-#: Each version reads all remembered deltas, so their number is limited.
-MAX_CLIENTS = 500
-#: If there are more clients for each one that trains, a delta is outdated long before the next.
-MAX_FOR_EACH_TRAINING = 4
-
-Formula = Literal[1, 2, 3, 4, 5]
+#: Each round writes a file for every client that has answered, so their number is limited.
+MAX_CLIENTS = 2000
 
 
 @dataclass(frozen=True, slots=True)
-class Balanced(Plain):
-    """Moves the model along the mean of all clients' last deltas, by their examples."""
+class Balanced(Plain, Summing):
+    """Moves the model along each round's mean delta, with a momentum."""
 
-    #: The number of all clients, and how many of them can train at the same time.
+    #: The number of clients whose last deltas are remembered if there is room, or 0.
     clients: int
-    training: int
     #: None if the user has set no limit.
-    max_cache_bytes: int | None
-    #: Makes the versions of a run whose deltas cannot be remembered.
-    otherwise: Strategy
-    formula: Formula = 5
-    #: Whether running statistics have the factor f_i.
-    fades: bool = True
+    max_cache_bytes: int | None = None
+    rate: float = 1.0
+    by_examples: bool = True
+    #: Whether a round can have several versions.
+    is_split: bool = False
     #: None: all deltas are in memory.
     disk: Disk | None = None
-    #: Whether the coordinator lets the clients start together.
-    has_rounds: bool = False
 
     @property
     def space(self) -> CacheSpace:
@@ -75,53 +63,24 @@ class Balanced(Plain):
 
     def init(self, weights: Tensors) -> State:
         """Returns the state at version 0. It decides for the whole run whether to remember."""
-        if self.obstacle(weights):
-            return self.otherwise.init(weights)
-        limits = np.array(CacheLimits(self.training, self.space.capacity(weights)), np.float64)
-        if self.formula == 5 and self.training >= self.clients:
-            return {**first_round(weights, self.has_rounds), LIMITS: limits}
-        if self.formula >= 4:
-            return {**with_momentum(weights), LIMITS: limits}
-        return {**with_model(weights), **Trajectory.starting_at(weights).state, LIMITS: limits}
+        state = first_round(weights, self.is_split)
+        if self.clients and not self.space.obstacle(weights):
+            state[LIMITS] = np.array([self.clients, self.space.capacity(weights)], np.float64)
+        return state
 
-    def obstacle(self, weights: Tensors) -> str | None:
-        """Returns why a run with this model cannot remember its deltas; None if it can."""
-        if self.clients > MAX_CLIENTS:
-            return f"the run has more than {MAX_CLIENTS} clients"
-        if self.clients > MAX_FOR_EACH_TRAINING * self.training:
-            return f"fewer than 1 of {MAX_FOR_EACH_TRAINING} clients train at the same time"
-        return self.space.obstacle(weights)
-
-    def accept(self, state: State, update: ClientUpdate, staleness: int) -> State:
-        """Add the update to the buffer."""
+    def accept_all(self, state: State, updates: Sequence[tuple[ClientUpdate, int]]) -> State:
+        """Add the updates to the buffer."""
         if not has_delta_cache(state):
-            return self.otherwise.accept(state, update, staleness)
-        return add_new(state, update, staleness, self.disk.folder if self.disk else None)
+            return add_to_sum(state, updates, self.by_examples)
+        for update, staleness in updates:
+            state = add_new(state, update, staleness, self.disk.folder if self.disk else None)
+        return state
 
     def step(self, state: State) -> State:
         """Make the next version."""
-        if not has_delta_cache(state):
-            return self.otherwise.step(state)
-        if has_round_step(state):
-            return next_version(state, self.fades)
-        if self.formula == 1:
-            return first_formula(state, self.fades)
-        # Sites are in both numbers, so a replay has the same difference, whoever has joined.
-        waiting = self.clients - self.training
-        if self.formula < 4:
-            return second_formula(state, self.fades, waiting, is_noisy=self.formula == 3)
-        return fourth_formula(state, self.fades, waiting)
-
-
-def allows_rounds(experiment: Experiment) -> bool:
-    """Returns False if the experiment's keys need every version to reach the clients."""
-    limit = experiment.max_staleness
-    return (
-        experiment.aggregation.strategy == "balanced"
-        and experiment.aggregation.trigger == UPDATES
-        and (limit is None or limit * experiment.quorum >= 2 * experiment.in_flight)
-        and experiment.participation.selection == UNIFORM
-    )
+        if has_delta_cache(state):
+            return LastDeltas(state).step(self.rate)
+        return step_by_sum(state, self.rate)
 
 
 def has_delta_cache(state: State) -> bool:
@@ -134,62 +93,61 @@ def without_sites(state: State, sites: Collection[str]) -> State:
     return mark_departed(state, sites) if sites and has_delta_cache(state) else state
 
 
-def memory_note(strategy: Strategy, state: State, has_speeds: bool = True) -> str | None:
-    """Returns the line that says which formula a run with this first state has; None for other
-    strategies. has_speeds: whether the clients can have speeds of their own.
+def memory_note(strategy: Strategy, state: State) -> str | None:
+    """Returns a line if the room for the last updates is lacking or may run out in a run with this
+    first state.
     """
     strategy = unwrap_strategy(strategy)
-    if not isinstance(strategy, Balanced):
+    if not (isinstance(strategy, Balanced) and strategy.clients):
         return None
-    model = model_of(state)
-    if not has_delta_cache(state):
-        effect = ". So slow clients count less than their examples" if has_speeds else ""
-        return f"balanced uses the formula of paced, because {strategy.obstacle(model)}{effect}"
-    note = "balanced remembers each client's last update, so clients count by their examples"
-    warning = strategy.space.warning(model)
-    return f"{note}. {warning}" if warning else note
+    if has_delta_cache(state):
+        return strategy.space.warning(model_of(state))
+    obstacle = strategy.space.obstacle(model_of(state))
+    return f"Rounds wait for slow clients, whose last updates cannot stand in, because {obstacle}"
 
 
-class BalancedParameters(PacedKeys):
-    """Remember the last update of every client, so that each client counts by its examples, however
-    often it answers.
+class BalancedParameters(Parameters):
+    """Train in rounds that do not wait for stragglers, and move the model along each round's mean
+    update, with a momentum. Each client counts by its examples. In cohorts, this is FedAvg.
     """
 
-    strategy: Literal["balanced"] = "balanced"
-    #: The largest total size, in MB, of the last updates of all clients. If the updates could need
-    #: more, the run uses the formula of paced. If you do not set this key, a run with at most 48
-    #: clients may use more than the default, as long as the disk has room.
-    max_cache_mb: Positive | None = CACHE_MB
-    #: Which formula of this strategy is used. With 5, clients start together, unless only some of
-    #: them train at a time. Then it is like 4, the formula of 0.8.0, whose momentum can spoil a
-    #: short run. 2 is that of 0.5.0 to 0.7.0, and 3 that of 0.7.0 for strong compression. 1 is that
-    #: of 0.4.0, with which the model can oscillate in runs with 20 to 200 clients. A run keeps the
-    #: formula with which it began.
-    formula: Formula = 5
-    #: Layers such as batch normalisation have running statistics, which the model gets from the
-    #: clients. fresh: use only statistics that still fit the model's weights. all: use outdated
-    #: ones too, as releases up to 0.5.0 did. A run keeps the value with which it began.
-    running_statistics: Literal["fresh", "all"] = "fresh"
+    private: ClassVar[bool] = True
+    linear: ClassVar[bool] = True
 
-    def model_post_init(self, context: Any, /) -> None:
-        """A stored experiment must show whether the user has set the limit."""
-        if "max_cache_mb" not in self.model_fields_set:
-            object.__setattr__(self, "max_cache_mb", None)
+    strategy: Literal["balanced"] = "balanced"
+    #: The factor of each round's mean update (eta).
+    server_learning_rate: Positive = 1.0
+    #: The largest total size, in MB, of the last updates of all clients. If they need more, rounds
+    #: wait for slow clients instead. Default: 1000, or for at most 48 clients, as much as the disk
+    #: has room for.
+    max_cache_mb: Positive | None = None
+    #: The number under which a run's folder records the rule. Only stored runs have another one.
+    formula: Literal[1, 2, 3, 4, 5, 6] = FORMULA
 
     @property
     def has_momentum(self) -> bool:
-        """Whether the formula has momentum."""
+        """Whether a version is stored with its momentum."""
         return self.formula >= 4
 
+    def default_quorum(self, clients: int) -> int:
+        """Returns the size of a round. Up to formula 5, a round had five versions."""
+        if self.formula == FORMULA:
+            return clients
+        return max(super().default_quorum(clients), clients // 5)
+
     def make(self, experiment: Experiment) -> Strategy:
-        """Make the strategy. Cohorts have no staleness, so their steps are whole mean deltas."""
-        if experiment.participation.mode == "cohort":
-            return FedOpt(Sgd(1.0), "examples", constant)
-        most = None if self.max_cache_mb is None else round(MB * self.max_cache_mb)
-        paced = self.paced(experiment)
-        fades = self.running_statistics == "fresh"
-        clients = experiment.everybody
-        rounds = allows_rounds(experiment)
+        """Make the strategy. A cohort's step is that of FedAvg."""
+        by_examples = not experiment.counts_equally
+        if not experiment.has_rounds:
+            return FedOpt(Sgd(self.server_learning_rate), "examples" if by_examples else "uniform")
+        # Masks and noise hide single updates. If clients take turns, an update is outdated long
+        # before the next.
+        is_hidden = experiment.privacy or experiment.secure_aggregation
+        may_remember = not is_hidden and experiment.in_flight == experiment.everybody <= MAX_CLIENTS
         return Balanced(
-            clients, experiment.in_flight, most, paced, self.formula, fades, has_rounds=rounds
+            experiment.everybody if may_remember else 0,
+            None if self.max_cache_mb is None else round(MB * self.max_cache_mb),
+            self.server_learning_rate,
+            by_examples,
+            is_split=not (experiment.has_grace and experiment.awaits_trainings),
         )
