@@ -27,6 +27,7 @@ class ModelHeaders:
     best_follows: bool
     best_version: int | None
     best_is_result: bool
+    has_failed: bool
     #: By the update's id.
     verdicts: Mapping[str, str]
     #: For ``answered_in``, which needs the plan's sites, too.
@@ -45,6 +46,7 @@ class ModelHeaders:
             best_follows=names.BEST_FOLLOWS in headers,
             best_version=_number(headers.get(names.BEST_VERSION)),
             best_is_result=names.BEST_IS_RESULT in headers,
+            has_failed=names.FAILED in headers,
             verdicts=verdicts_in(run_id, headers),
             answered_marks=str(headers.get(ANSWERED, "")),
         )

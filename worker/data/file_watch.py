@@ -21,6 +21,7 @@ _TEXTS = (".csv", ".tsv", ".jsonl", ".ndjson")
 
 #: For each file: its inode, its size, and the times of its last changes.
 _Listing = dict[Path, tuple[int, int, int, int]]
+_UNREAD = (0, 0, 0, 0)
 
 
 class FileWatch:
@@ -31,20 +32,25 @@ class FileWatch:
         self.paths: list[Path] = []
         self._read: _Listing = {}
         self._began_ns = 0
+        self._is_reading = False
         self._look_at = 0.0
         self._in_vain = 0
 
     def begin(self) -> None:
         """Note that a reading begins."""
         self._began_ns = time.time_ns()
+        self._is_reading = True
 
     def end(self, has_news: bool) -> None:
         """has_news: whether the reading has brought other rows."""
+        if not self._is_reading:  # the task has kept its rows
+            return
+        self._is_reading = False
         listing = _list(self.paths)
         now = time.time_ns()
         is_first = not self._read
-        self._read = {
-            file: (0, 0, 0, 0) if self._began_ns <= facts[-1] <= now else facts
+        self._read = {  # a file that has changed meanwhile counts as unread
+            file: _UNREAD if self._began_ns <= facts[-1] <= now else facts
             for file, facts in listing.items()
         }
         self._in_vain = 0 if has_news else min(self._in_vain + 1, 20)
@@ -63,6 +69,10 @@ class FileWatch:
         has_changed = _list(self.paths) != self._read
         self._look_at = started + (time.monotonic() - started) / _SHARE
         return has_changed
+
+    def expire(self) -> None:
+        """Ask for a reading although nothing has changed."""
+        self._read = dict.fromkeys(self._read, _UNREAD)
 
     def wait_for_rest(self) -> None:
         """Give a program that is writing a few seconds to finish."""

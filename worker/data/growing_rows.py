@@ -26,8 +26,6 @@ Hashes = NDArray[np.uint64]
 
 #: After so many seconds without a change, a file is finished even without a last line break.
 _FINISHED_S = 3600.0
-#: The ends of the names in ``GrowingRows.sides``.
-_TRAINING, _TEST = "-training", "-test"
 
 
 @dataclass
@@ -42,9 +40,18 @@ class GrowingRows:
     seen: tuple[str, Hashes, Hashes] | None = None
     #: The sides of the splits that this process has made for the first time.
     new_sides: dict[str, Hashes] = field(default_factory=dict)
+    _are_old: set[bool] = field(default_factory=set)
 
-    def held_out(self, x: Array, y: Array, split: Split, chosen: Mask) -> Mask:
-        """Returns which rows are held out. chosen: the choice of a first reading."""
+    @property
+    def has_old_sides(self) -> bool:
+        """Whether all rows of this process's splits certainly have their earlier sides."""
+        return self._are_old == {True}
+
+    def held_out(self, x: Array, y: Array, split: Split, chosen: Mask, is_as_read: bool) -> Mask:
+        """Returns which rows are held out. chosen: the choice of a first reading.
+
+        is_as_read: False if the task may have changed all rows, as by scaling with their mean.
+        """
         x, y = np.asarray(x), np.asarray(y)
         # Whole numbers get another type when the first fraction comes.
         y = y.astype(np.float64) if y.dtype.kind in "biuf" else y
@@ -53,11 +60,12 @@ class GrowingRows:
         rows = distinct_hashes((_row(x, at) + _row(y, at) for at in range(len(y))), salt)
         about = f"{salt} {split.test} {split.fold} {split.folds} {split.stratify} {x.shape[1:]}"
         name = hashlib.sha256(about.encode()).hexdigest()[:16]
-        names = name + _TRAINING, name + _TEST
+        names = f"sides/{name}-training", f"sides/{name}-test"
+        self._are_old.add(is_as_read and names[0] in self.sides)
         if names[0] in self.sides:
             by_lot = split.by_lot((rows >> np.uint64(16)) / 2**48)
             return _as_before(by_lot, rows, *(self.sides[one] for one in names))
-        if self.seen is not None:
+        if self.seen is not None and len(self.seen[1]):
             key, *sides = self.seen
             marks = _hashes((_row(x, at) for at in range(len(y))), key)
             chosen = _as_before(chosen, marks, *sides)

@@ -127,6 +127,7 @@ class Lab:
             stay=stay,
             studies=StudyStore(self.folder),
             models_folder=self.folder / "models",
+            current=self.folder / "current",
             own=TaskSource(),
             launches=launches_of(SiteFolder.read(self.folder)),
         )

@@ -16,6 +16,8 @@ from fluffle.site.studies.patient_account import PatientAccount
 
 DAY_S = 24 * 3600.0
 HOUR_S = 3600.0
+#: Beyond so many messages, old ones are forgotten even if the policy has no limit that asks.
+_MANY = 10_000
 #: The messages that count towards ``updates_an_hour``. Failures count, because a model can be built
 #: so that a failure reveals something about the data.
 _ANSWERS = (ClientUpdate.type, ClientFailed.type)
@@ -47,6 +49,8 @@ class Budgets:
         self._correct_times(entry["at"])
         if entry.get("what") == "sending":
             self._sent.append(_Sent(entry["at"], entry["bytes"], entry.get("type", "")))
+            while len(self._sent) > _MANY and self._sent[0].at <= entry["at"] - DAY_S:
+                self._sent.popleft()
             self.usage.add(entry)
         self.patients.add(entry)
 

@@ -146,7 +146,11 @@ class ContentChecker:
         if not (metrics := self._bound_metrics(metrics)):
             raise Withheld("[numbers] lets none of the task's metrics leave")
         bins = self._check_bins(evaluation.auc_bins) if evaluation.auc_bins else None
-        return evaluation.model_copy(update={"metrics": metrics, AUC_BINS: bins})
+        compared = evaluation.compared_metrics
+        if compared is not None:
+            compared = self._bound_metrics({k: v for k, v in compared.items() if k in metrics})
+        leaving = {"metrics": metrics, "compared_metrics": compared, AUC_BINS: bins}
+        return evaluation.model_copy(update=leaving)
 
     def _check_bins(self, bins: AucBins) -> AucBins | None:
         if why := self.policy.objection_to_bins(bins):

@@ -84,6 +84,8 @@ _log = logging.getLogger(__name__)
 _MODELS = 16
 #: How many letters may wait in memory.
 _WAITING_LETTERS = 64
+#: What results say besides their metrics.
+_ABOUT_ROWS = ("data_edition", "version_in_use", "compared_version", "compared_metrics")
 
 
 class Gate:
@@ -198,6 +200,10 @@ class Gate:
         if self._too_few is not None and self._too_few[:2] == (model.run.run_id, self.choice):
             patients = self._too_few[2]
         return "" if patients is None else self._policy.objection_to_count(patients)
+
+    def forget_count(self) -> None:
+        """Let the next training show again whether the site has enough patients."""
+        self._too_few = None
 
     def noisy_count(self, plan: Plan) -> int | None:
         """Returns the number of patients that has left in a run with DP-SGD, if one has."""
@@ -646,7 +652,8 @@ def _about(envelope: Envelope) -> dict[str, object]:
     if isinstance(message, GlobalModel) and not message.tensors:
         shown["without_weights"] = True
     if isinstance(message, Evaluation | ClientUpdate):
-        shown["content"] = {"metrics": message.metrics, "examples": message.examples}
+        fields = {"metrics", "examples", *_ABOUT_ROWS}
+        shown["content"] = message.model_dump(include=fields, exclude_none=True)
     if isinstance(message, Event | ClientFailed) and message.reason:
         shown["content"] = {"reason": message.reason}
     if isinstance(message, GlobalModel):

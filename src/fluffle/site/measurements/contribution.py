@@ -7,6 +7,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from itertools import islice
 
 from fluffle.base.sizes import human_bytes
 from fluffle.schemas import ClientUpdate
@@ -14,6 +15,8 @@ from fluffle.schemas.wire.verdict_headers import COUNTED
 
 #: The site's own verdict on an update that a restored ledger does not have.
 LOST = "lost"
+#: Of so many counted updates, the site can tell that they are lost. A run may be endless.
+_REMEMBERED = 10_000
 
 
 @dataclass
@@ -65,6 +68,8 @@ class Contribution:
         self.open -= news.keys()
         self.verdicts.update(news.values())
         self.counted_in |= {name: version for name, one in news.items() if one == COUNTED}
+        for name in [*islice(self.counted_in, max(0, len(self.counted_in) - _REMEMBERED))]:
+            del self.counted_in[name]
         return news
 
     def lose_after(self, version: int) -> list[str]:

@@ -51,16 +51,17 @@ class SeenExamples(BaseModel):
     #: Why results on them do not count, or "".
     finding: str = ""
 
-    def after(
-        self, training: Marks, test: Marks, are_groups: bool, has_kept_sides: bool
-    ) -> SeenExamples:
+    def after(self, marks: RowMarks, has_kept_sides: bool) -> SeenExamples:
         """Returns the memory of a site that now has these examples.
 
         has_kept_sides: whether that is known even if no example is recognised.
         """
+        training, test, are_groups = marks.training, marks.test, marks.are_groups
         trained = np.array(self.trained, np.uint64)
         if are_groups:
             is_used = np.isin(test, np.union1d(trained, training))
+        elif marks.has_old_sides:
+            is_used = _copies(training, test)
         else:
             # An equal row that was held out before, or that has not left, is another patient's.
             has_left = _counts(test, training) < _counts(test, trained)
@@ -112,49 +113,55 @@ class OverlapDetector:
         #: Why results on the examples that were read last do not count, or "".
         self.finding = ""
 
-    def check(self, run_id: str, marks_with: Callable[[str], RowMarks]) -> None:
+    def check(self, run_id: str, marks_with: Callable[[str], RowMarks]) -> RowMarks | None:
         """Call this whenever the task has read its data, before it trains.
 
-        marks_with: returns the marks of the examples with this salt.
+        marks_with: returns the marks of the examples with this salt. This method returns them,
+        too, or None if the task cannot list its examples.
         """
         self.forget_examples(but=run_id)
         self.finding = ""
-        if memory := self._compare(run_id, marks_with):
+        memory, marks = self._compare(run_id, marks_with)
+        if marks is not None:
             self._store(run_id, memory)
             self.finding = memory.finding
+        return marks
 
     def finding_in(self, run_id: str, marks_with: Callable[[str], RowMarks]) -> str:
         """Returns what ``check`` would find. It changes nothing for any run."""
-        memory = self._compare(run_id, marks_with)
-        return memory.finding if memory else ""
+        memory, marks = self._compare(run_id, marks_with)
+        return memory.finding if marks else ""
 
-    def _compare(self, run_id: str, marks_with: Callable[[str], RowMarks]) -> SeenExamples | None:
-        memory = self._load(run_id)
+    def _compare(
+        self, run_id: str, marks_with: Callable[[str], RowMarks]
+    ) -> tuple[SeenExamples, RowMarks | None]:
+        memory = self.seen_in(run_id)
         try:
             marks = marks_with(memory.salt)
         except ChildLost:
             raise
         except TaskFailed as error:  # an ArrayTask need not have these methods
             _log.info(f"held-out and training examples are not compared: {describe(error)}")
-            return None
+            return memory, None
         targets = f"{len(marks.training)} {marks.targets}"
-        has_kept_sides = marks.is_stable or targets == memory.targets
-        memory = memory.after(marks.training, marks.test, marks.are_groups, has_kept_sides)
+        has_kept_sides = marks.is_stable or marks.has_old_sides or targets == memory.targets
+        memory = memory.after(marks, has_kept_sides)
         memory.targets = targets
         if memory.finding:
             _log.warning(
                 f"{memory.finding}. So its results are not shared, and get no verdict. In the next "
                 "run, read the table with group= and divide it with split()."
             )
-        return memory
+        return memory, marks
 
     def forget_examples(self, but: str | None = None) -> None:
         """Delete the hashes of single examples, except those of this run."""
         for file in self._folder.glob("*.json") if self._folder else ():
-            if file.stem != but and (memory := self._load(file.stem)).trained:
+            if file.stem != but and (memory := self.seen_in(file.stem)).trained:
                 self._store(file.stem, memory.model_copy(update={"trained": [], "untouched": []}))
 
-    def _load(self, run_id: str) -> SeenExamples:
+    def seen_in(self, run_id: str) -> SeenExamples:
+        """Returns what the site has stored about this run."""
         if self._folder is None:
             return SeenExamples()
         try:

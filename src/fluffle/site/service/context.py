@@ -3,25 +3,40 @@
 from __future__ import annotations
 
 import shlex
+from functools import partial
+from pathlib import Path
 
-from fluffle.schemas import Plan, UserError
+from fluffle.schemas import GlobalModel, Plan, UserError
 from fluffle.schemas.study.proposals import Refusal
 from fluffle.schemas.tables.columns import scales_of
 from fluffle.schemas.wire.refusal_codes import RefusalCode
 from fluffle.site.gate.gate import Gate
+from fluffle.site.measurements.held_out_metrics import HeldOut
 from fluffle.site.measurements.train_test_overlap import OverlapDetector
+from fluffle.site.service.current_model import CurrentModel, Verdict, Version
+from fluffle.site.service.growing_data import GrowingData
 from fluffle.site.service.run_provenance import run_record
 from fluffle.site.studies.store import StudyStore
 from fluffle.site.studies.task_choice import ChosenTask, TaskChoice
 from fluffle.site.studies.withheld_errors import WithheldErrors, Work
 from fluffle.site.training_process.launcher import Launcher
 from fluffle.site.training_process.process import ChildLost, Interrupted, TaskFailed
-from fluffle.site.training_process.protocol import Describe, MarkRows, RowMarks, TaskSource
+from fluffle.site.training_process.protocol import (
+    Describe,
+    ExpectGrowth,
+    MarkRows,
+    RowMarks,
+    TaskSource,
+)
 from fluffle.site.training_process.task_proxy import Ask, Supervisor, TaskProxy
+from fluffle.site.training_process.trainer_proxy import TrainerProxy
 from fluffle.worker.services.client_state_store import ClientStates
 from fluffle.worker.services.model_receiver import ReceivedModel, with_weights
 from fluffle.worker.services.shutdown import Shutdown
 from fluffle.worker.tasks.task_hash_check import OtherTask
+
+#: Keras keeps some memory for each model that it saves, so a new child follows after so many.
+_WRITINGS_OF_CHILD = 500
 
 
 def code_of_choice(error: UserError) -> RefusalCode:
@@ -44,6 +59,7 @@ class SiteContext(Supervisor):
         launches: Launcher,
         overlap: OverlapDetector,
         studies: StudyStore | None,
+        current: Path | None,
     ) -> None:
         self._studies = studies
         self.overlap = overlap
@@ -55,8 +71,22 @@ class SiteContext(Supervisor):
         self.shutdown = Shutdown(gate)
         self._launches = launches
         self.task = self._task_for(None)
+        self.data: GrowingData | None = None
+        self._current: CurrentModel | None = None
+        if current is not None:
+            self.data = GrowingData(
+                current.with_name(f".{current.name}-rows"), task_choice.own.data
+            )
+            self._current = CurrentModel(current)
+        #: The edition of the rows from which the last update has come.
+        self.trained_edition: int | None = None
+        #: The run and the number of the version that was judged last.
+        self.judged = ("", -1)
+        #: Whether the present child has got ``ExpectGrowth``.
+        self._expects_growth = False
         self._decisions_stamp: object = None
         self._counted_bytes = 0
+        self._writings = 0
         #: The means and deviations with which each run has begun.
         self._scales = {e["run_id"]: e["scales"] for e in gate.recorded("run") if "scales" in e}
 
@@ -77,6 +107,8 @@ class SiteContext(Supervisor):
         choice = self.task_choice.choose(plan)
         self.check_scales(plan, choice)
         if choice != self.gate.choice:
+            if self._current is not None:
+                self._current.end_run(self.task)
             self.task.close()
             self.gate.choice = choice
             self.task = self._task_for(choice)
@@ -86,6 +118,72 @@ class SiteContext(Supervisor):
         scales = scales_of(plan.task.columns)
         if choice and scales and self._scales.setdefault(choice.run.run_id, scales) != scales:
             raise OtherTask("the run has changed the means or deviations of its columns")
+
+    @property
+    def current(self) -> CurrentModel | None:
+        """None during a study, whose approval covers only its result."""
+        return None if self.gate.choice and self.gate.choice.approval else self._current
+
+    def follows_data(self, plan: Plan, choice: ChosenTask | None = None) -> bool:
+        """Returns whether the site reads changed data by itself. An approval or a privacy budget
+        is for the rows that a person has given the site. choice: that of a second task.
+        """
+        choice = choice or self.gate.choice
+        is_bound = (
+            (choice and choice.approval) or plan.dp_sgd or self.gate.policy.has_privacy_budget
+        )
+        return self.data is not None and not is_bound
+
+    def may_read_for(self, model: GlobalModel) -> bool:
+        """Returns whether the chosen task is that of this model, and may read its data again."""
+        choice = self.gate.choice
+        if choice is None or choice.run != model.plan.run or not self.follows_data(model.plan):
+            return False
+        is_refused = self.gate.policy.objection_to_task(choice.source.file_sha256)
+        return not (is_refused or self.gate.objection_to(model)) and self.gate.is_open
+
+    def read_again(self, plan: Plan) -> None:
+        """Let a new child read the present data. Raises: UserError, and keeps the old child."""
+        assert self.gate.choice is not None, "see may_read_for"
+        self._check_whole_lines()
+        old, new = self.task, self.second_task(self.gate.choice.source, self)
+        try:
+            new.open(plan)
+        except BaseException:
+            new.close()
+            raise
+        self.task = new
+        old.close()
+
+    def _check_whole_lines(self) -> None:
+        """A task's own code would take half a row for a whole one."""
+        data = self.data
+        is_own_code = data and data.sources and not data.sources.paths
+        if data and is_own_code and (file := data.watch.unfinished_file()):
+            raise UserError(f"the last line of {file} has no line break yet")
+
+    def edition_for(self, plan: Plan) -> int | None:
+        """Returns ``data_edition`` for the messages of this plan's run."""
+        if self.data is None or (self.follows_data(plan) and not self.data.watch.paths):
+            return None
+        edition = self.data.edition if self.follows_data(plan) else 0
+        return edition if edition or plan.is_endless else None
+
+    def judge(self, plan: Plan, version: Version, measured: HeldOut) -> Verdict:
+        """As ``CurrentModel.judge``. Call this after the task has trained or measured."""
+        if self.data and self.data.sources and not self.data.sources.sha256:
+            self.data.keep_sides(partial(self.task.ask, plan))  # the task reads as it works
+        self.judged = version.run_id, version.number
+        current = self.current
+        trainer = TrainerProxy(self.task, plan)
+        return current.judge(trainer, version, measured) if current else Verdict()
+
+    def write_current(self, now: bool = False) -> None:
+        """As ``CurrentModel.write``."""
+        if self._current and self.data and self._current.write(self.task, now):
+            self._writings += 1
+            if self._writings % _WRITINGS_OF_CHILD == 0:
+                self.data.watch.expire()
 
     def record_run(self, plan: Plan, choice: ChosenTask, ask: Ask) -> None:
         """Write to the audit log which data a child has read."""
@@ -133,6 +231,8 @@ class SiteContext(Supervisor):
 
     def drop_task(self) -> None:
         """Keep no code and no data in memory. A run that continues reads them again."""
+        if self._current is not None:
+            self._current.end_run(self.task)
         self.task.close()
         if self.gate.choice is not None:
             self.gate.choice = None
@@ -166,10 +266,27 @@ class SiteContext(Supervisor):
             about["launcher"] = shlex.join(launcher)
         self.gate.record("process", **about, sandbox=sandbox)
 
+    def growth(self, plan: Plan) -> ExpectGrowth | None:
+        """See ``Supervisor``."""
+        self._expects_growth = self.follows_data(plan)
+        if self.data is None or not self._expects_growth:
+            return None
+        return self.data.begin_reading(_run_id(plan), self.overlap.seen_in(_run_id(plan)))
+
     def on_open(self, plan: Plan, ask: Ask) -> None:
         """See ``Supervisor``."""
+        data = self.data if self._expects_growth else None
+        sources = data.list_sources(ask) if data else None
         if self.gate.choice is not None:
             self.record_run(plan, self.gate.choice, ask)
-        run_id = plan.run.run_id if plan.run else "embedded"
+        marks = None
         if not plan.task.holds_nothing_out:
-            self.overlap.check(run_id, lambda salt: ask(MarkRows(salt=salt)))
+            marks = self.overlap.check(_run_id(plan), lambda salt: ask(MarkRows(salt=salt)))
+        if data and sources:
+            data.end_reading(sources, marks.test if marks else None, ask)
+        if self._current is not None:
+            self._current.on_new_rows(data.recent_rows() if data else None)
+
+
+def _run_id(plan: Plan) -> str:
+    return plan.run.run_id if plan.run else "embedded"

@@ -10,12 +10,13 @@ from pathlib import Path
 
 from fluffle.base.errors import describe, reraise_if_fatal
 from fluffle.broker import Closed, Recalled
-from fluffle.schemas import GlobalModel, Plan, UserError
+from fluffle.schemas import GlobalModel, Plan, Tensors, UserError
 from fluffle.schemas.messages import ModelNotice
 from fluffle.site.measurements.held_out_metrics import HeldOut, measure
 from fluffle.site.measurements.local_baseline import Candidate, Comparison, compare_models
 from fluffle.site.policy.rules import LocalBaseline
 from fluffle.site.service.context import SiteContext
+from fluffle.site.service.current_model import Verdict, Version
 from fluffle.site.service.model_store import ModelStore, weights_of
 from fluffle.site.service.participation import Participation
 from fluffle.site.service.personal_states import has_separate_model, state_for
@@ -71,12 +72,18 @@ def keep_result(
         if part and shares:
             of_last = _measured(site, plan, last)
             part.contribution.measured_last(of_last.metrics)
-            part.share(model, of_last)
+            part.share(model, of_last, _judge(site, plan, model, model.version, state, of_last))
         if kept is None:
             return
         stored = _as_stored(plan, model, last, kept.version)
         if is_wanted:
             measured = of_last if of_last and stored is last else _measured(site, plan, stored)
+            verdict = _judge(site, plan, model, kept.version, state, measured)
+            if received.headers.has_failed and verdict.version_in_use != kept.version:
+                _log.warning(
+                    f"run {model.run.run_id} has failed, so its last version is not stored"
+                )
+                return
             ask = partial(site.task.ask, plan)
             file = kept.store(ask, state, measured, part.contribution if part else None)
             site.gate.record("kept", run_id=model.run.run_id, version=kept.version)
@@ -95,6 +102,35 @@ def keep_result(
             f"{lacking} was not stored, and the site tries again when it is restarted: "
             f"{describe(reraise_if_fatal(error))}"
         )
+
+
+def judge_answered(site: SiteContext, received: ReceivedModel) -> None:
+    """Read the data and judge a version that the site has answered before its restart. A run that
+    rests sends no other one.
+    """
+    site.judged = received.model.run.run_id, received.model.version
+    if (whole := site.with_weights(received)) is None:
+        return
+    model = whole.model
+    try:
+        plan = site.task_choice.own_plan(model.plan)
+        state = state_for(site.states, model, site.client)
+        candidate = Candidate(model.tensors, Scope(model.version, at_site=True, state=state))
+        _judge(site, plan, model, model.version, state, _measured(site, plan, candidate))
+    except UserError as error:
+        _log.warning(f"version {model.version} cannot be measured: {describe(error)}")
+
+
+def _judge(
+    site: SiteContext,
+    plan: Plan,
+    message: GlobalModel,
+    number: int,
+    state: Tensors | None,
+    measured: HeldOut,
+) -> Verdict:
+    version = Version(message.run.run_id, number, weights_of(message, number), state)
+    return site.judge(plan, version, measured)
 
 
 def _as_stored(plan: Plan, message: GlobalModel, last: Candidate, version: int) -> Candidate:

@@ -10,7 +10,7 @@ from typing import Any
 from fluffle.base.errors import describe, reraise_if_fatal
 from fluffle.base.sizes import human_bytes
 from fluffle.broker import Envelope
-from fluffle.schemas import Assignment, GlobalModel, Message, Plan, RunStamp, UserError
+from fluffle.schemas import Assignment, Evaluation, GlobalModel, Message, Plan, RunStamp, UserError
 from fluffle.schemas.decoded_headers import ModelHeaders
 from fluffle.schemas.messages import site_update_id
 from fluffle.schemas.weights.rounded_model import as_received
@@ -21,6 +21,7 @@ from fluffle.site.measurements.contribution import LOST, Contribution
 from fluffle.site.measurements.held_out_metrics import HeldOut, shareable_evaluation
 from fluffle.site.service.context import SiteContext
 from fluffle.site.service.counted_states import CountedStates
+from fluffle.site.service.current_model import Verdict
 from fluffle.site.service.training import SiteTraining, train
 from fluffle.site.service.when_to_train import (
     NO_ATTEMPT,
@@ -153,7 +154,12 @@ class Participation:
                         return reraise_if_fatal(error)
                     return training.update
                 case Submit() if is_approved(model):
-                    self.share(model, training.of_global)
+                    shared = self.share(model, training.of_global, training.verdict)
+                    if shared and shared.version_in_use is not None:
+                        in_use = {"version_in_use": shared.version_in_use}
+                        training = training._replace(
+                            update=training.update.model_copy(update=in_use)
+                        )
                     self._send(turn, training, started)
                 case ReportFailure(failure):
                     self._handle_failure(turn, failure)
@@ -198,16 +204,20 @@ class Participation:
         else:
             self.contribution.withheld += 1
 
-    def share(self, model: GlobalModel, measured: HeldOut) -> None:
-        """Send a version's results on held-out examples, if the policy allows it."""
+    def share(self, model: GlobalModel, measured: HeldOut, verdict: Verdict) -> Evaluation | None:
+        """Send and return a version's results on held-out examples, if the policy allows it."""
         if self._newest_headers(model.run) is None:
-            return  # another run has begun
+            return None  # another run has begun
         if evaluation := shareable_evaluation(
             measured, model, self._site.client, self._gate.policy
         ):
+            facts = verdict._asdict() if self._site.follows_data(model.plan) else {}
+            facts["data_edition"] = self._site.edition_for(model.plan)
+            evaluation = evaluation.model_copy(update=facts)
             before = self._gate.bytes_up
             self._site.shutdown.submit(Envelope.of(evaluation))
             self.contribution.bytes_up += self._gate.bytes_up - before
+        return evaluation
 
     def read_verdicts(self, model: GlobalModel, headers: ModelHeaders) -> None:
         """Log what this model says about this site's updates."""

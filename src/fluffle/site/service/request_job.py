@@ -20,7 +20,7 @@ from fluffle.site.gate.content_checks import withhold_if
 from fluffle.site.service.context import SiteContext
 from fluffle.site.service.run_provenance import fingerprint
 from fluffle.site.training_process.process import Interrupted
-from fluffle.site.training_process.protocol import TaskSource
+from fluffle.site.training_process.protocol import ExpectGrowth, TaskSource
 from fluffle.site.training_process.task_proxy import Ask, Supervisor, TaskProxy
 
 
@@ -108,6 +108,11 @@ class RequestJob(Supervisor):
     def on_start(self, source: TaskSource, sandbox: bool) -> None:
         """See ``Supervisor``."""
         self.site.on_start(source, sandbox)
+
+    def growth(self, plan: Plan) -> ExpectGrowth | None:
+        """See ``Supervisor``. The request gets the held-out rows that the site's run has."""
+        data = self.site.data if self.site.follows_data(plan, self.choice) else None
+        return data.memory() if data else None
 
     def on_open(self, plan: Plan, ask: Ask) -> None:
         """See ``Supervisor``."""

@@ -10,7 +10,8 @@ version.
 
 ``state_machine`` has the service's states. ``eligibility`` decides whether the site may train,
 ``membership`` joins and leaves runs, and ``run_end`` handles the models of a run that is over.
-Between two models, ``request_handler`` answers the organiser's requests.
+Between two models, ``request_handler`` answers the organiser's requests, and ``new_data`` reads
+changed data. ``current_model`` keeps the model that the machine uses.
 
 An update has tensors of the model's shapes, the number of training examples, the training's loss
 and metrics, times and sizes. Results on held-out examples and statistics leave the site only if its
@@ -42,7 +43,9 @@ from fluffle.site.measurements.train_test_overlap import OverlapDetector
 from fluffle.site.service.context import SiteContext
 from fluffle.site.service.eligibility import Eligibility
 from fluffle.site.service.error_sender import ErrorSender
+from fluffle.site.service.last_version import judge_answered
 from fluffle.site.service.membership import Membership
+from fluffle.site.service.new_data import NewData
 from fluffle.site.service.participation import CannotLoad, Participation
 from fluffle.site.service.progress_reports import ProgressReporter
 from fluffle.site.service.proposal_handler import ProposalHandler
@@ -80,6 +83,7 @@ class SiteService(Service):
         stay: bool = False,
         states: ClientStates | None = None,
         models_folder: Path | None = None,
+        current: Path | None = None,
         studies: StudyStore | None = None,
         secret: bytes = _SECRET,
         on_model: Callable[[GlobalModel, int], None] = lambda model, size: None,
@@ -93,6 +97,8 @@ class SiteService(Service):
         states: stores the state that the plan asks the site to keep. By default, this state is lost
         when the process ends.
         models_folder: where the site stores the last version of each run. Default: nowhere.
+        current: the path of the model that this machine uses. With it, the site's own task also
+        follows its data.
         studies: the site's studies. Without them, the site trains only its own task.
         secret: fixes the random numbers of trainings, and the noise of statistics.
         on_model: called with every model or notice, and the bytes received since the last one.
@@ -121,10 +127,12 @@ class SiteService(Service):
                 models_folder and models_folder.with_name(f".{models_folder.name}-trained")
             ),
             studies,
+            current,
         )
         self._shutdown = self._site.shutdown
         self._reports = ProgressReporter(gate, client, self._shutdown.told, abandon)
         self._requests = RequestHandler(self._site, self._reports)
+        self._new_data = NewData(self._site, self._reports)
         self._machine = SiteStateMachine()
         self._membership = Membership(self._site, stay, on_turn)
         self._eligibility = Eligibility(self._site, self._machine, self._membership, stay)
@@ -148,10 +156,11 @@ class SiteService(Service):
 
     def close(self) -> None:
         """End the training process. ``run`` does this at its end."""
+        self._site.write_current(now=True)
         self._site.task.close()
 
     def _watch_models(self) -> None:
-        with self._requests.reporting():
+        with self._requests.reporting(), self._new_data.without_repeated_lines():
             self._serve()
 
     def _serve(self) -> None:
@@ -170,6 +179,8 @@ class SiteService(Service):
                 has_news |= self._proposal_handler is not None and self._proposal_handler.catch_up()
                 has_news |= policy_changes != self._gate.policy_changes
                 policy_changes = self._gate.policy_changes
+                if known := arrived[0] if arrived else newest:
+                    has_news |= self._new_data.read_if_changed(known.model)
                 if has_news and self._gate.is_open:
                     has_news = False
                     if arrived is None and newest and machine.state in RETRYING:
@@ -180,12 +191,24 @@ class SiteService(Service):
                     if self._on_model_arrived(newest, size):
                         return
                     self._read_letters(newest)
+                elif newest and machine.state == "admitted":
+                    self._while_idle(newest)
+                self._site.write_current()
                 is_over = machine.has_timed_out("awaiting best")
                 if is_over and newest and self._run_end.end_run(newest.model):
                     return
         finally:
             self.close()
             self._membership.leave()
+
+    def _while_idle(self, newest: ReceivedModel) -> None:
+        model = newest.model
+        if model.asks_for_weights or not self._site.may_read_for(model):
+            return
+        if self._site.judged[0] != model.run.run_id:
+            with self._reports.during_request("reading of the data", model.run):
+                judge_answered(self._site, newest)
+        self._new_data.tell(model)
 
     def _read_letters(self, newest: ReceivedModel | None, is_before_model: bool = False) -> None:
         """Letters come before a model, because one may propose its study. Requests come after it,

@@ -18,6 +18,7 @@ from fluffle.site.measurements.contribution import format_metric
 from fluffle.site.measurements.held_out_metrics import HeldOut, measure
 from fluffle.site.service.context import SiteContext
 from fluffle.site.service.counted_states import CountedStates
+from fluffle.site.service.current_model import Verdict, Version
 from fluffle.site.service.personal_states import SiteStates, state_for
 from fluffle.site.training_process.process import TaskFailed
 from fluffle.site.training_process.trainer_proxy import TrainerProxy
@@ -39,6 +40,7 @@ class SiteTraining(NamedTuple):
     #: The results of the global and of the trained model on the site's held-out examples.
     of_global: HeldOut
     of_local: dict[str, float]
+    verdict: Verdict
 
     @property
     def metric(self) -> str | None:
@@ -69,6 +71,7 @@ def train(site: SiteContext, step: TrainClient, received_bytes: int) -> SiteTrai
     measures = not model.plan.task.holds_nothing_out
     of_global = HeldOut({}, 0)
     of_local: dict[str, float] = {}
+    verdict = Verdict()
     if measures:
         begin_phase(WorkPhase.MEASURING_GLOBAL)
         with _optional_under_dp_sgd(model.plan):
@@ -89,6 +92,9 @@ def train(site: SiteContext, step: TrainClient, received_bytes: int) -> SiteTrai
         begin_phase(WorkPhase.MEASURING_LOCAL)
         with _optional_under_dp_sgd(model.plan):
             of_local, _ = trainer.evaluate(trained.tensors, replace(scope, state=trained.state))
+        with _optional_under_dp_sgd(model.plan):
+            version = Version(model.run.run_id, model.version, model.tensors, state)
+            verdict = site.judge(model.plan, version, of_global)
     begin_phase(WorkPhase.ENCODING)
     facts = {
         "worker": site.client,
@@ -103,7 +109,10 @@ def train(site: SiteContext, step: TrainClient, received_bytes: int) -> SiteTrai
     elif model.plan.keeps_state:
         states = SiteStates(site.states, model.run.run_id, site.client)
         states.save((model.version, model.attempt), kept)
-    return SiteTraining(update, trained.examples, of_global, of_local)
+    site.trained_edition = site.edition_for(model.plan)
+    if site.trained_edition is not None:
+        update = update.model_copy(update={"data_edition": site.trained_edition})
+    return SiteTraining(update, trained.examples, of_global, of_local, verdict)
 
 
 @contextmanager

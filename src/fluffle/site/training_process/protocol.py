@@ -135,8 +135,25 @@ class RowMarks(Value):
     are_groups: bool
     #: Whether a group stays on its side of the split when the data change.
     is_stable: bool
+    #: Whether ``split`` has given each row of a reader the side that it had before.
+    has_old_sides: bool = False
     #: One hash of the held-out targets in order.
     targets: Line
+
+
+class Sources(Value):
+    """The result of ``ListSources``."""
+
+    #: What Fluffle's readers have read.
+    paths: list[Path] = []
+    #: One hash of all examples; "" if the task shows no arrays.
+    sha256: Annotated[str, Field(pattern="^[0-9a-f]{0,64}$")] = ""
+
+
+class Sides(Value):
+    """As ``GrowingRows.new_sides``."""
+
+    sides: dict[Annotated[str, Field(pattern="^sides/[a-z0-9-]{1,30}$")], Marks]
 
 
 class FirstWeights(Value):
@@ -313,6 +330,14 @@ class TryPackages(ChildRequest[TriedPackages]):
     imports: tuple[str, ...]
 
 
+class ExpectGrowth(ChildRequest[Done]):
+    """Read with these fields of ``GrowingRows``. It comes first, because an import may read."""
+
+    sides: dict[str, Marks]
+    have_changed: bool
+    seen: tuple[str, Marks, Marks]
+
+
 class Load(ChildRequest[Loaded]):
     """Check the table, and import the code. A child does this once."""
 
@@ -330,6 +355,14 @@ class Open(ChildRequest[Done]):
 
 class Describe(ChildRequest[DataSummary]):
     """Tell what the task has read."""
+
+
+class ListSources(ChildRequest[Sources]):
+    """Read the training and the test examples, and tell where they come from."""
+
+
+class TakeSides(ChildRequest[Sides]):
+    """Return the splits that were made for the first time."""
 
 
 class MarkRows(ChildRequest[RowMarks]):
@@ -408,6 +441,7 @@ class ReadChunk(ChildRequest[FileChunk]):
 REQUESTS: tuple[type[ChildRequest[Any]], ...] = (
     *(FetchModels, TryPackages, Load, Open, Describe, MarkRows, ReadColumns, ReadPatients),
     *(CountPatients, Initialise, Train, Evaluate, Score, Save, ReadChunk),
+    *(ExpectGrowth, ListSources, TakeSides),
 )
 
 

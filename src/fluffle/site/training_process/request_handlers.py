@@ -27,6 +27,7 @@ from fluffle.site.training_process.raw_columns import read_columns
 from fluffle.site.training_process.row_hashes import marks_of
 from fluffle.site.training_process.scratch_folder import Scratch
 from fluffle.site.training_process.study_imports import prefer_modules
+from fluffle.worker.data.growing_rows import GrowingRows, growing
 from fluffle.worker.data.reading_context import reading_context
 from fluffle.worker.engines.device_choice import say_device
 from fluffle.worker.engines.plan_cache import PlanCache
@@ -36,6 +37,7 @@ from fluffle.worker.files.study_data import match_study_data
 from fluffle.worker.services.turn_answers import sanitise_metrics
 from fluffle.worker.tasks import data_description, registry
 from fluffle.worker.tasks.array_task import ArrayTask
+from fluffle.worker.tasks.data_sources import examples_sha256, paths_of_readers
 from fluffle.worker.tasks.task import Task
 from fluffle.worker.training.interface import Job, LocalTrainer, ScoringTrainer
 from fluffle.worker.training.local_baseline import plan_alone
@@ -63,6 +65,7 @@ class RequestHandler:
         self._validates = False
         self._by_patient = False
         self._sends_nothing = False
+        self._rows: GrowingRows | None = None
         #: By the task's method. Counting many groups takes long.
         self._patients: dict[str, int | None] = {}
 
@@ -71,11 +74,14 @@ class RequestHandler:
         try:
             if isinstance(sent := getattr(request, "plan", None), protocol.SitePlan):
                 self._by_patient = sent.plan.dp_sgd is not None
-            with reading_context(
-                at_site=True,
-                validates=self._validates,
-                by_patient=self._by_patient,
-                sends_nothing=self._sends_nothing,
+            with (
+                reading_context(
+                    at_site=True,
+                    validates=self._validates,
+                    by_patient=self._by_patient,
+                    sends_nothing=self._sends_nothing,
+                ),
+                growing(self._rows),
             ):
                 return cast(Reply, self._reply_to(request))
         except BaseException as error:  # a task may also call sys.exit()
@@ -98,6 +104,14 @@ class RequestHandler:
                 return fetch(request.models)
             case protocol.TryPackages():
                 return try_packages(request)
+            case protocol.ExpectGrowth():
+                self._rows = GrowingRows(**dict(request))
+                return protocol.Done()
+            case protocol.ListSources():
+                sha256 = examples_sha256(self._task)
+                return protocol.Sources(paths=paths_of_readers(self._task), sha256=sha256)
+            case protocol.TakeSides():
+                return protocol.Sides(sides=self._rows.take_new_sides() if self._rows else {})
             case protocol.Load():
                 self._validates = request.source.validates
                 self._sends_nothing = request.source.sends_nothing

@@ -13,6 +13,7 @@ from fluffle.site.training_process.protocol import Marks, RowMarks
 from fluffle.worker.data.alignment import description_of
 from fluffle.worker.data.fingerprints import facts_of
 from fluffle.worker.data.groups import numbered_groups
+from fluffle.worker.data.growing_rows import growing_rows
 from fluffle.worker.data.nested_arrays import leaves
 from fluffle.worker.tasks.task import Task, examples_of
 from fluffle.worker.tasks.torch.task import TorchTask, loaded_part
@@ -24,11 +25,13 @@ def marks_of(task: Task, salt: str) -> RowMarks:
     are_groups = _has_groups(task)
     held_out = examples_of(task, "test")
     division = description_of(held_out).division
+    rows = growing_rows()
     return RowMarks(
         training=training,
         test=test,
         are_groups=are_groups,
         is_stable=are_groups and bool(division.line) and division.stable,
+        has_old_sides=bool(division.line and rows and rows.has_old_sides),
         targets=facts_of(held_out.y, held_out.y).fingerprint,
     )
 

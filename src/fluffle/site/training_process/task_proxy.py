@@ -22,6 +22,7 @@ from fluffle.site.training_process.process import ChildEnded, ChildLost, TaskFai
 from fluffle.site.training_process.protocol import (
     Child,
     ChildRequest,
+    ExpectGrowth,
     Failure,
     Load,
     Open,
@@ -65,6 +66,10 @@ class Supervisor:
     def on_start(self, source: TaskSource, sandbox: bool) -> None:
         """Called before a new child gets the task's code."""
 
+    def growth(self, plan: Plan) -> ExpectGrowth | None:
+        """Called before a child starts. Returns None unless its data may change."""
+        return None
+
     def on_open(self, plan: Plan, ask: Ask) -> None:
         """Called whenever a child has read the data."""
 
@@ -90,6 +95,11 @@ class TaskProxy:
         self._has_sandbox = False
         self._opened: Plan | None = None
         self._has_loaded = False
+
+    @property
+    def opened(self) -> Plan | None:
+        """The plan whose data the present child has read, if there is one."""
+        return self._opened
 
     def check(self, plan: Plan | None) -> None:
         """Make sure once that the table fits, and that the code can be imported."""
@@ -159,9 +169,12 @@ class TaskProxy:
         if sandbox or self._launches.launch.launcher:
             source = with_absolute_paths(source)
         models = self._hub_models(plan) if plan else ()
+        growth = self._supervisor.growth(plan) if plan else None
         self._child = self._launches.start(source, sandbox, models, self._supervisor.check_start)
         self._has_sandbox = sandbox
         self._supervisor.on_start(source, sandbox)
+        if growth is not None:
+            self._ask(growth)
         sent = SitePlan.of(plan) if plan else None
         loaded = self._ask(Load(source=source, plan=sent, log_level=_log.getEffectiveLevel()))
         if loaded.misfits:
