@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import operator
 import subprocess
 import sys
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from functools import partial
+from multiprocessing.pool import ThreadPool
 from pathlib import Path
 
 import numpy as np
@@ -39,7 +40,7 @@ class Centre:
         settings = [f"--set={key}" for key in (f"experiment.versions={versions}", *keys)]
         where = "--broker", self.url, "--federation", self.federation, "--out", self.out
         self.aggregator = self.start("aggregator", file, *where, "--json", *settings, *more)
-        return self.aggregator
+        wait_until(lambda: " version " in self.aggregator.output, self.aggregator)
 
     def join(self, name="a", url=None, **arguments):
         arguments.setdefault("weights", {"w": np.zeros(2, np.float32)})
@@ -69,8 +70,8 @@ def add(federation, step, examples=10, **more):
 
 
 def in_parallel(*programs):
-    with ThreadPoolExecutor() as pool:
-        return [one.result(PATIENCE_S) for one in [pool.submit(one) for one in programs]]
+    with ThreadPool(len(programs)) as pool:  # its threads cannot keep a failed test from ending
+        return pool.map_async(operator.call, programs).get(PATIENCE_S)
 
 
 def test_two_loops_make_the_weighted_mean_and_its_figures(centre, no_warning):
@@ -79,7 +80,6 @@ def test_two_loops_make_the_weighted_mean_and_its_figures(centre, no_warning):
             return add(federation, step, examples, evaluation={"loss": step})
 
     centre.lead(*ROUNDS, sites=("a", "b"), versions=3)
-    wait_until(lambda: "waiting for the first site" in centre.aggregator.output, centre.aggregator)
     results = in_parallel(lambda: client("a", 1, 30), lambda: client("b", 5, 10))
     assert centre.summary()["updates_counted"] == 6
     assert [(one.version, *one.weights["w"]) for one in results] == [(3, 6, 6)] * 2
@@ -128,7 +128,9 @@ def test_masked_updates_give_the_mean(centre):
         key = f'secure_aggregation.helper_key = "{ledger.public}"\nadmission.norm_factor = 0'
     np.savez(centre.folder / "first.npz", w=np.zeros(2, np.float32))
     initial = "--initial", centre.folder / "first.npz"
-    centre.lead(*ROUNDS, sites="abc", tables=key, versions=1, more=initial)
+    centre.lead(
+        *ROUNDS, "aggregation.weighting=uniform", sites="abc", tables=key, versions=1, more=initial
+    )
     where = "--broker", centre.url, "--federation", centre.federation
     file = centre.folder / "experiment.toml"
     centre.start("helper", file, *where, "--out", centre.folder / "helper")
