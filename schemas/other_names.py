@@ -11,6 +11,7 @@ from functools import wraps
 from typing import ParamSpec, TypeVar
 
 from fluffle.base.errors import UserError, closest_name
+from fluffle.base.list_arguments import as_lists
 from fluffle.schemas.experiment import Experiment
 
 P = ParamSpec("P")
@@ -179,8 +180,11 @@ def advice_for_object(given: object) -> str:
 
 
 def explains_arguments(function: Callable[P, T]) -> Callable[P, T]:
-    """Decorates a public function, so that it names the counterpart of an unknown argument."""
-    known = [name for name in inspect.signature(function).parameters if name != "self"]
+    """Decorates a public function, so that it names the counterpart of an unknown argument, and
+    takes no dict for a list.
+    """
+    signature = inspect.signature(function)
+    known = [name for name in signature.parameters if name not in ("self", "cls")]
 
     @wraps(function)
     def checked(*args: P.args, **kwargs: P.kwargs) -> T:
@@ -188,7 +192,8 @@ def explains_arguments(function: Callable[P, T]) -> Callable[P, T]:
             if word not in known:
                 remedy = _instead_of_argument(word, known)
                 raise UnknownArgument(f"{function.__name__}() has no argument {word}=. {remedy}")
-        return function(*args, **kwargs)
+        first, named = as_lists(signature, args, kwargs)
+        return function(*first, **named)
 
     return checked
 

@@ -16,6 +16,7 @@ if TYPE_CHECKING:
     import keras
 
 _GLOBAL_STATE = "keras.src.backend.common.global_state"
+_FLAT_METRICS = ("_flat_metrics", "_flat_weighted_metrics")
 _SEED = "global_random_seed"
 
 
@@ -60,13 +61,19 @@ def trainable_when_built(owner: keras.Layer | keras.Optimizer) -> Sequence[Varia
 def compiled_with(model: keras.Model) -> dict[str, Any]:
     """Returns the loss, the metrics and the loss weights as they were passed to ``compile``."""
     metrics = getattr(model._compile_metrics, "_user_metrics", None)
-    if metrics is None:
-        metrics = getattr(model._compile_metrics, "_user_weighted_metrics", None)
+    weighted = getattr(model._compile_metrics, "_user_weighted_metrics", None)
     return {
         "loss": getattr(model._compile_loss, "_user_loss", None),
         "loss_weights": getattr(model._compile_loss, "_user_loss_weights", None),
         "metrics": metrics,
+        "weighted_metrics": weighted,
     }
+
+
+def metrics_of_output(model: keras.Model, place: int) -> list[keras.Metric]:
+    """Returns the compiled metrics of one output. They exist only after their first batch."""
+    groups = (getattr(model._compile_metrics, name, None) for name in _FLAT_METRICS)
+    return [one for group in groups if group and group[place] for one in group[place].metrics]
 
 
 def function_of(metric: keras.Metric) -> LossOrMetric | None:

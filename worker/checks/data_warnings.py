@@ -4,20 +4,24 @@ trained on them. For example, a class occurs only in the test examples.
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 from numpy.typing import NDArray
 
-from fluffle.worker.checks.labels import is_regression_loss, keras_function_name, last_layer
+from fluffle.worker.checks.labels import is_regression_loss, keras_function_name
 from fluffle.worker.checks.logger import log
 from fluffle.worker.data.alignment import description_of
 from fluffle.worker.data.column_warnings import is_code_of, missing_value_codes, numbers_rows
 from fluffle.worker.data.nested_arrays import are_continuous, is_structured, labels_of
 from fluffle.worker.data.precision import EXACT_IN_FLOAT32
-from fluffle.worker.keras_internals import function_of
+from fluffle.worker.keras_internals import function_of, metrics_of_output
 from fluffle.worker.tasks.keras.clone import fixed_batch_size
 from fluffle.worker.tasks.keras.losses import loss_of
+from fluffle.worker.tasks.keras.outputs import Output, first_batch, outputs_with_targets
 from fluffle.worker.tasks.keras.sample_weights import weights_of
 from fluffle.worker.tasks.task import StreamedTask, Task, examples_of
 from fluffle.worker.type_aliases import Nested
@@ -32,6 +36,8 @@ _TRIED = 32
 #: The largest rounding error of a probability, and of a target that was scaled.
 _ROUNDED = 0.01
 _ROUNDED_TARGET = 1e-6
+#: Activations whose outputs are probabilities.
+_PROBABILITIES = ("softmax", "sigmoid", "hard_sigmoid", "sparsemax")
 #: The outputs that activations can give.
 _REACHED = {
     **dict.fromkeys(("sigmoid", "hard_sigmoid", "softmax"), (0, 1)),
@@ -40,56 +46,55 @@ _REACHED = {
 }
 
 
-def warn_about_data(task: Task, model: keras.Model, has_test: bool = True) -> None:
-    """Log a warning for each doubt about the examples of this task.
-
-    has_test: whether this process has the test examples, too. A site may have only training
-    examples.
-    """
-    if isinstance(task, StreamedTask):
-        return
+@contextmanager
+def _harmless() -> Iterator[None]:
     try:
-        _inspect_examples(task, model, has_test)
+        yield
     except Exception:  # the task can be trained, so no error here may end the run
         log.debug("looking for doubts about the examples failed", exc_info=True)
 
 
-def warn_without_model(task: Task, has_test: bool, of_classes: bool, rounds: bool = False) -> None:
-    """Like ``warn_about_data``, for a task without a Keras model.
-
-    of_classes: whether the targets are classes. rounds: whether the model gets float32 for float64.
-    """
-    try:
-        x, y = map(_numbers_of, examples_of(task, "dataset"))
-        test_y = _numbers_of(examples_of(task, "test").y) if has_test else None
-        _inspect_columns(task, x, y)
-        if rounds and x is not None and x.dtype.kind == "f":
-            _inspect_digits(task, x, "float32")
-        if of_classes and y is not None and test_y is not None:
-            _compare_classes(y, test_y)
-    except Exception:  # as in ``warn_about_data``
-        log.debug("looking for doubts about the examples failed", exc_info=True)
-
-
-def _inspect_examples(task: Task, model: keras.Model, has_test: bool) -> None:
+@_harmless()
+def warn_about_data(task: Task, model: keras.Model, has_test: bool = True) -> None:
+    """Log a warning for each doubt. has_test: False at a site that has only training examples."""
+    outputs = partial(outputs_with_targets, task, model, loss_of(task, model))
+    trained = outputs("dataset")
+    of_classes = [one for one in trained if keras_function_name(one.loss).endswith("entropy")]
+    for output in of_classes:
+        _inspect_probabilities(task, model, output)
+    if isinstance(task, StreamedTask):
+        return
     of_training = examples_of(task, "dataset")
     weights = weights_of(task, of_training)
     if weights is not None and not weights.any():
         log.warning("all examples of dataset() have the weight 0, so there is nothing to learn")
     x, y = map(_numbers_of, of_training)
+    _inspect_columns(task, x, y)
+    for output in trained:
+        _inspect_targets(task, output)
+    of_test = {one.place: one.y for one in outputs("test")} if has_test else {}
+    for output in of_classes:
+        _inspect_metrics(model, output)
+        _compare_classes(output.y, of_test.get(output.place, output.y))
+    if x is not None:
+        _inspect_digits(task, x, _dtype_in_model(task, model, x))
+        count = fixed_batch_size(model) or _TRIED
+        _inspect_preprocess(task, x[:: max(1, len(x) // count)][:count])
+
+
+@_harmless()
+def warn_without_model(task: Task, has_test: bool, of_classes: bool, rounds: bool = False) -> None:
+    """Like ``warn_about_data``, for a task without a Keras model.
+
+    of_classes: whether the targets are classes. rounds: whether the model gets float32 for float64.
+    """
+    x, y = map(_numbers_of, examples_of(task, "dataset"))
     test_y = _numbers_of(examples_of(task, "test").y) if has_test else None
     _inspect_columns(task, x, y)
-    if y is not None:
-        _inspect_targets(task, model, y)
-        _inspect_metrics(task, model, y)
-    has_classes = keras_function_name(loss_of(task, model)).endswith("crossentropy")
-    if has_classes and y is not None and test_y is not None:
+    if rounds and x is not None and x.dtype.kind == "f":
+        _inspect_digits(task, x, "float32")
+    if of_classes and y is not None and test_y is not None:
         _compare_classes(y, test_y)
-    if x is None:
-        return
-    _inspect_digits(task, x, _dtype_in_model(task, model, x))
-    count = fixed_batch_size(model) or _TRIED
-    _inspect_layers(task, model, x[:: max(1, len(x) // count)][:count])
 
 
 def _numbers_of(part: Nested) -> NDArray[Any] | None:
@@ -154,15 +159,15 @@ def _inspect_digits(task: Task, x: NDArray[Any], dtype: str) -> None:
             return
 
 
-def _inspect_targets(task: Task, model: keras.Model, y: NDArray[Any]) -> None:
-    kind = keras_function_name(loss_of(task, model))
+def _inspect_targets(task: Task, output: Output) -> None:
+    y, layer, kind = output.y, output.layer, keras_function_name(output.loss)
     is_same = len(y) > 1 and (y == y[0]).all()
     # Other sites may have other targets. A loss of numbers, or a user's own loss, may need no
     # targets. Then each example has the target 0.
     if task.clients and is_same and kind.endswith("crossentropy"):
-        log.warning("all examples of dataset() have the same target, so there is nothing to learn")
+        same = "all examples of dataset() have the same target, so there is nothing to learn"
+        log.warning("%s%s", output.prefix, same)
         return
-    layer = last_layer(model)
     name = getattr(getattr(layer, "activation", None), "__name__", "")
     least, most = _REACHED.get(name, (-np.inf, np.inf))
     is_one_hot = kind.startswith("categorical_") and y.ndim > 1
@@ -181,14 +186,11 @@ def _inspect_targets(task: Task, model: keras.Model, y: NDArray[Any]) -> None:
         )
 
 
-def _inspect_metrics(task: Task, model: keras.Model, y: NDArray[Any]) -> None:
+def _inspect_metrics(model: keras.Model, output: Output) -> None:
     """Warn if Keras would compute an accuracy wrongly, because this kind of accuracy does not fit
     the labels or the outputs.
     """
-    shape = getattr(model, "output_shape", None)
-    loss = loss_of(task, model)
-    if not isinstance(shape, tuple) or not keras_function_name(loss).endswith("crossentropy"):
-        return
+    y, shape, loss = output.y, output.shape, output.loss
     is_one = shape[-1] == 1
     is_of_logits = is_one and getattr(loss, "from_logits", False)
     has_numbers = y.ndim < len(shape) or y.shape[-1] == 1
@@ -199,7 +201,7 @@ def _inspect_metrics(task: Task, model: keras.Model, y: NDArray[Any]) -> None:
         wrong["categorical_accuracy"] = "takes one-hot labels"
     if not is_one and keras_function_name(loss).startswith("categorical"):
         wrong["binary_accuracy"] = "takes one output"
-    for metric in [one for group in model.metrics for one in getattr(group, "metrics", [group])]:
+    for metric in metrics_of_output(model, output.place):
         name = keras_function_name(function_of(metric))
         if why := wrong.get(name):
             log.warning(f"the metric {metric.name} {why}. Write 'accuracy' instead")
@@ -226,10 +228,8 @@ def _compare_classes(y: NDArray[Any], of_test: NDArray[Any]) -> None:
         )
 
 
-def _inspect_layers(task: Task, model: keras.Model, x: NDArray[Any]) -> None:
-    """Warn if ``preprocess`` depends on the batch, or if the loss needs probabilities, but the
-    outputs are other numbers.
-    """
+def _inspect_preprocess(task: Task, x: NDArray[Any]) -> None:
+    """Warn if ``preprocess`` depends on the batch."""
     import keras
 
     given = task.preprocess(keras.ops.convert_to_tensor(x))
@@ -243,18 +243,28 @@ def _inspect_layers(task: Task, model: keras.Model, x: NDArray[Any]) -> None:
             "the results depend on the batches. Use fixed numbers, and put random changes into "
             "layers"
         )
-    loss = loss_of(task, model)
-    takes_other = getattr(loss, "from_logits", False) or not keras_function_name(loss).endswith(
-        "crossentropy"
-    )
-    if takes_other or hasattr(last_layer(model), "activation"):  # see ``warn_about_model``
-        return
-    outputs = model(given)
-    if hasattr(outputs, "shape"):
-        outputs = keras.ops.convert_to_numpy(outputs)
-        if outputs.min() < 0 or outputs.max() > 1 + _ROUNDED:
-            log.warning(
-                f"the model's outputs are {outputs.min():.3g} to {outputs.max():.3g}, but the loss "
-                "takes probabilities. End the model with a softmax or sigmoid, or give the loss "
-                "from_logits=True"
-            )
+
+
+def _inspect_probabilities(task: Task, model: keras.Model, output: Output) -> None:
+    """Warn if a cross-entropy gets logits for probabilities, or probabilities for logits."""
+    import keras
+
+    takes_logits = getattr(output.loss, "from_logits", False)
+    given = getattr(output.layer, "activation", None)
+    name = getattr(given, "__name__", "")
+    if given is not None and given is getattr(keras.activations, name, None):
+        are_probabilities = name in _PROBABILITIES
+        has = "no activation" if name == "linear" else f"activation='{name}'"
+        cause = f"the last layer, {output.layer.name}, has {has}"
+    else:  # values from 0 to 1 may be logits by chance
+        predicted = model(task.preprocess(first_batch(task, model, "dataset", _TRIED)[0]))
+        values = keras.ops.convert_to_numpy(keras.tree.flatten(predicted)[output.place])
+        are_probabilities = not (takes_logits or values.min() < 0 or values.max() > 1 + _ROUNDED)
+        cause = f"{output.prefix}the model's outputs are {values.min():.3g} to {values.max():.3g}"
+    if takes_logits and are_probabilities:
+        remedy = "Remove the activation, or remove from_logits=True from the loss"
+        log.warning(f"{cause}, but the loss takes logits. {remedy}")
+    elif not (takes_logits or are_probabilities):
+        last = "softmax" if output.shape[-1] != 1 else "sigmoid"
+        remedy = f"Set activation='{last}' in the layer, or from_logits=True in the loss"
+        log.warning(f"{cause}, but the loss takes probabilities. {remedy}")

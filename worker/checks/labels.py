@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -17,10 +16,16 @@ from fluffle.base.errors import printable
 from fluffle.schemas import UserError
 from fluffle.worker.checks.missing_values import describe_example, pieces
 from fluffle.worker.data.data_frames import column_names, columns_of_words
-from fluffle.worker.data.nested_arrays import Examples, check_sized, is_structured, named_leaves
-from fluffle.worker.keras_internals import producer_of
+from fluffle.worker.data.nested_arrays import Examples, check_sized, named_leaves
 from fluffle.worker.tasks.keras.losses import loss_of
-from fluffle.worker.tasks.task import Task
+from fluffle.worker.tasks.keras.outputs import (
+    Output,
+    arrays_by_input,
+    layer_of,
+    outputs_with_targets,
+)
+from fluffle.worker.tasks.keras.sample_weights import check_weighted_classes
+from fluffle.worker.tasks.task import Task, examples_of
 from fluffle.worker.type_aliases import LossOrMetric
 
 if TYPE_CHECKING:
@@ -65,56 +70,24 @@ def check_arrays(part: str, examples: Examples) -> None:
             )
 
 
-def check_outputs(task: Task, part: str, examples: Examples, model: keras.Model) -> None:
-    """Check that each output with a loss has a target."""
-    outputs = getattr(model, "outputs", None) or ()
-    targets = len([*named_leaves(examples.y, "y")])
-    if len(outputs) > 1 and targets not in (len(outputs), _losses(loss_of(task, model))):
-        raise UserError(
-            f"{part}(): the model has {len(outputs)} outputs, but y has {targets}. Return one "
-            "array for each output, in a list, tuple or dict like the model's."
-        )
-
-
-def _losses(loss: LossOrMetric) -> int | None:
-    """If the outputs have their own losses, returns how many have one. The others need no y."""
-    if isinstance(loss, Mapping):
-        loss = [*loss.values()]
-    return sum(one is not None for one in loss) if isinstance(loss, list | tuple) else None
-
-
 def check_last_layer(model: keras.Model) -> None:
-    """Check that the last layer can give different outputs."""
+    """Check that each last layer can give different outputs."""
     import keras
 
-    layer = last_layer(model)
-    is_softmax = getattr(layer, "activation", None) is keras.activations.softmax
-    if isinstance(layer, keras.layers.Softmax):
-        is_softmax = layer.axis in (-1, len(model.output_shape) - 1)
-    if is_softmax and model.output_shape[-1] == 1:
-        raise UserError(
-            f"the last layer, {layer.name}, has one output with a softmax, which is always 1. "
-            "For two classes, set activation='sigmoid' and loss = \"binary_crossentropy\", or "
-            "give the layer one output for each class."
-        )
+    for tensor in getattr(model, "outputs", None) or ():
+        layer = layer_of(tensor)
+        is_softmax = getattr(layer, "activation", None) is keras.activations.softmax
+        if isinstance(layer, keras.layers.Softmax):
+            is_softmax = layer.axis in (-1, len(tensor.shape) - 1)
+        if is_softmax and tensor.shape[-1] == 1:
+            raise UserError(
+                f"the last layer, {layer.name}, has one output with a softmax, which is always 1. "
+                "For two classes, set activation='sigmoid' and loss = \"binary_crossentropy\", or "
+                "give the layer one output for each class."
+            )
 
 
-def last_layer(model: keras.Model) -> Any:
-    """Returns the layer whose output is the model's only output. Returns None if there is no such
-    layer.
-    """
-    import keras
-
-    layer: Any = model
-    while isinstance(layer, keras.Model):
-        outputs: Any = getattr(layer, "outputs", None) or ()
-        if len(outputs) != 1:
-            return None
-        layer = producer_of(outputs[0])
-    return layer
-
-
-def check_tokens(task: Task, part: str, examples: Examples, model: keras.Model) -> None:
+def _check_tokens(task: Task, part: str, examples: Examples, model: keras.Model) -> None:
     """Check that the inputs of each Embedding layer are numbers that the layer accepts.
 
     If an Embedding layer gets a number outside its range, TensorFlow reports the error late, and on
@@ -123,16 +96,12 @@ def check_tokens(task: Task, part: str, examples: Examples, model: keras.Model) 
     import keras
 
     inputs: Any = getattr(model, "inputs", None) or ()
-    if (
-        len(inputs) != 1
-        or is_structured(examples.x)
-        or type(task).preprocess is not Task.preprocess
-    ):
+    if type(task).preprocess is not Task.preprocess:
         return
-    for layer in model.layers:
-        if not isinstance(layer, keras.layers.Embedding) or layer.input is not inputs[0]:
-            continue
-        for start, tokens in pieces(examples.x):
+    for tensor, array in zip(inputs, arrays_by_input(model, examples.x), strict=False):
+        layers = (one for one in model.layers if isinstance(one, keras.layers.Embedding))
+        layer: Any = next((one for one in layers if one.input is tensor), None)
+        for start, tokens in pieces(array) if layer else ():
             wrong = np.argwhere(~((tokens >= 0) & (tokens < layer.input_dim)))
             if len(wrong):
                 place = int(wrong[0][0])
@@ -145,17 +114,23 @@ def check_tokens(task: Task, part: str, examples: Examples, model: keras.Model) 
                 )
 
 
-def check_labels(task: Task, part: str, examples: Examples, model: keras.Model) -> None:
-    """Check that the loss accepts the labels."""
-    loss = loss_of(task, model)
-    shape = getattr(model, "output_shape", None)
-    if is_structured(examples.y) or not isinstance(shape, tuple):
-        return
+def check_examples(task: Task, part: str, model: keras.Model) -> None:
+    """Check that each input accepts its examples, and the loss of each output its labels."""
+    check_arrays(part, examples_of(task, part))
+    _check_tokens(task, part, examples_of(task, part), model)
+    for output in outputs_with_targets(task, model, loss_of(task, model), part):
+        if output.shape and isinstance(output.shape[-1], int) and output.y.dtype.kind in "iuf":
+            try:
+                _check_output(task, part, output)
+            except UserError as error:
+                raise UserError(output.prefix + str(error)) from None
+
+
+def _check_output(task: Task, part: str, output: Output) -> None:
+    loss, shape, y, classes = output.loss, output.shape, output.y, output.shape[-1]
     kind = keras_function_name(loss)
-    classes = shape[-1]
-    y = np.asarray(examples.y)
-    if not isinstance(classes, int) or y.dtype.kind not in "iuf":
-        return
+    if part == "dataset":
+        check_weighted_classes(task, y, classes)
     if kind.startswith(("binary_", "categorical_")) or is_regression_loss(kind):
         _check_like_training(task, part, y)
     if kind.startswith("binary_"):
@@ -174,8 +149,10 @@ def check_labels(task: Task, part: str, examples: Examples, model: keras.Model) 
                 '"categorical_crossentropy".'
             )
         if len(wrong := np.argwhere(~((y >= 0) & (y < classes) & (y % 1 == 0)))):
+            rule = f"{classes} outputs, so labels must be 0 to {classes - 1}"
+            rule = rule if classes > 1 else "one output, and the loss takes class numbers"
             raise UserError(
-                f"{_label(task, part, y, wrong[0])}, but {_label_range_text(classes)}."
+                f"{_label(task, part, y, wrong[0])}, but the model has {rule}."
                 f"{shift_advice(y, classes)} {_remedy(y, classes)}"
             )
     elif is_regression_loss(kind) and y.ndim in (len(shape) - 1, len(shape)):
@@ -205,7 +182,7 @@ def _check_like_training(task: Task, part: str, y: NDArray[Any]) -> None:
 
 def _check_binary(task: Task, part: str, y: NDArray[Any], kind: str) -> None:
     is_wrong = (y < -_ROUNDED) | (y > 1 + _ROUNDED)
-    if part == "test":  # scaling as in training may give fractions outside 0 to 1
+    if part != "dataset":  # scaling as in training may give fractions outside 0 to 1
         is_wrong &= y % 1 == 0
     if len(wrong := np.argwhere(is_wrong)):
         raise UserError(
@@ -231,12 +208,6 @@ def _check_size(part: str, y: NDArray[Any], numbers: int, outputs: int) -> None:
             f"{part}(): each example has a target of size {numbers}, but the last layer has an "
             f"output of size {outputs}. {remedy}"
         )
-
-
-def _label_range_text(classes: int) -> str:
-    if classes == 1:
-        return "the model has one output, and the loss takes class numbers"
-    return f"the model has {classes} outputs, so labels must be 0 to {classes - 1}"
 
 
 def _remedy(y: NDArray[Any], classes: int) -> str:

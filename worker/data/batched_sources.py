@@ -26,6 +26,7 @@ from fluffle.worker.data.dataset_members import members_of
 from fluffle.worker.data.description import Batching, Description, Numbering, with_description
 from fluffle.worker.data.nested_arrays import (
     Examples,
+    about_weights,
     count_examples,
     leaves,
     map_structure,
@@ -269,7 +270,9 @@ def _pair(batch: Any, part: str) -> tuple[Nested, Nested]:
         of = "an array" if hasattr(batch, "shape") else f"a {type(batch).__name__}"
         if isinstance(batch, Sequence):
             of = f"{len(batch)} parts"
-        raise UserError(f"{part} returned batches of {of}. Each batch must be (x, y).")
+        raise UserError(
+            f"{part} returned batches of {of}. Each batch must be (x, y).{about_weights(batch)}"
+        )
     return map_structure(_array, batch[0]), map_structure(_array, batch[1])
 
 

@@ -179,6 +179,7 @@ class ClientData:
         return qualify_groups(groups, self.owners, self.clients)
 
     @classmethod
+    @explains_arguments
     def of(
         cls,
         clients: Mapping[str, tuple[ArrayLike, ArrayLike]],
@@ -258,6 +259,7 @@ class ClientData:
         )
 
     @classmethod
+    @explains_arguments
     def by_name(
         cls,
         x: NDArray[Any],

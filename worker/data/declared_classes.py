@@ -7,7 +7,7 @@ the same problem.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -15,6 +15,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fluffle.base.errors import closest_name
+from fluffle.base.list_arguments import in_order_of_numbers
 from fluffle.schemas import UserError
 from fluffle.worker.data import earlier
 from fluffle.worker.data.data_frames import column_names, columns_at
@@ -95,6 +96,8 @@ def check_class_order(order: object) -> None:
 
 def names_of(declared: object) -> tuple[str, ...] | None:
     """Returns the names that a task declares, or None if it declares something else."""
+    if isinstance(declared, Mapping):
+        declared = in_order_of_numbers(declared)
     if isinstance(declared, list | tuple) and all(isinstance(name, str) for name in declared):
         return tuple(declared)
     return None

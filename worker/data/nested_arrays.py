@@ -48,6 +48,17 @@ def check_sized(x: Nested, y: Nested, source: str) -> None:
             raise UserError(f"{source}: {name} is one number, not an array of examples")
 
 
+def about_weights(parts: object) -> str:
+    """Returns a sentence to append to a refusal if these may be (x, y, weights), otherwise ""."""
+    if not (isinstance(parts, list | tuple) and len(parts) == 3):
+        return ""
+    return (
+        " If the third part has weights, pass arrays, and those of the training examples as "
+        "sample_weight= of keras_task, or from a Task's sample_weights(). Evaluations count each "
+        "example once."
+    )
+
+
 def no_targets(x: Nested) -> NDArray[np.float32]:
     """Returns the ``y`` of inputs without targets. It has no values, but counts the examples."""
     return np.zeros((count_examples(x), 0, 0), np.float32)

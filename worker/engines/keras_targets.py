@@ -3,20 +3,25 @@
 from __future__ import annotations
 
 import keras
-import numpy as np
 
 from fluffle.schemas import UserError
-from fluffle.worker.data.nested_arrays import map_structure
 from fluffle.worker.tasks.error_text import quoted
-from fluffle.worker.tasks.keras.clone import fixed_batch_size
 from fluffle.worker.tasks.keras.losses import loss_of, metrics_of, metrics_over_all
-from fluffle.worker.tasks.task import Task, examples_of
+from fluffle.worker.tasks.keras.outputs import first_batch
+from fluffle.worker.tasks.task import Task
 from fluffle.worker.training.keras.variables import overrides_method
 
 
 def check_needs_no_targets(task: Task, part: str, model: keras.Model) -> None:
     """Raises: UserError if Keras's own step would need targets for this part of the examples."""
-    _call(task, part, model)
+    try:  # the call makes the layers add their losses
+        model(task.preprocess(first_batch(task, model, part)[0]), training=part == "dataset")
+    except Exception as error:
+        raise UserError(
+            f"{part}() has no targets, and the model does not accept its examples as inputs. If "
+            "they contain the targets, pass (x, y) or batches of (x, y). A tf.data.Dataset needs "
+            f"batch(): {quoted(error)}"
+        ) from error
     penalties = sum(weight.regularizer is not None for weight in model.trainable_weights)
     adds_whole_loss = loss_of(task, model) is None and len(model.losses) > penalties
     if not (adds_whole_loss or overrides_method(model, "compute_loss")):
@@ -33,18 +38,3 @@ def check_needs_no_targets(task: Task, part: str, model: keras.Model) -> None:
             f"{part}() has no targets, but the metrics need them. Remove the metrics, or give them "
             "their targets in the model's compute_metrics()."
         )
-
-
-def _call(task: Task, part: str, model: keras.Model) -> None:
-    """Call the model on a batch, so that its layers add their losses."""
-    count = fixed_batch_size(model) or 2
-    first = map_structure(lambda array: np.asarray(array[:count]), examples_of(task, part).x)
-    try:
-        x = map_structure(keras.ops.convert_to_tensor, first)
-        model(task.preprocess(x), training=part == "dataset")
-    except Exception as error:
-        raise UserError(
-            f"{part}() has no targets, and the model does not accept its examples as inputs. If "
-            "they contain the targets, pass (x, y) or batches of (x, y). A tf.data.Dataset needs "
-            f"batch(): {quoted(error)}"
-        ) from error

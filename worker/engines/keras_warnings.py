@@ -12,7 +12,6 @@ from fluffle.schemas.tensors import DTYPES
 from fluffle.worker.checks.logger import log
 from fluffle.worker.data.alignment import description_of
 from fluffle.worker.keras_internals import layers_of, trainable_when_built
-from fluffle.worker.tasks.keras.losses import loss_of
 from fluffle.worker.tasks.task import Task, examples_of
 from fluffle.worker.tasks.training_keys import chosen_keys
 from fluffle.worker.type_aliases import Variable
@@ -22,58 +21,22 @@ if TYPE_CHECKING:
 
 #: There is a line only if the untrained weights have at least this number of bytes.
 _WORTH_SAYING = MB
-#: Activations whose outputs are probabilities.
-_PROBABILITIES = ("softmax", "sigmoid", "hard_sigmoid", "sparsemax")
 #: The line suggests a setting only if the setting needs at most this number of patterns.
 _PATTERNS = 3
 
 
 def warn_about_model(task: Task, model: keras.Model, experiment: Experiment) -> None:
-    """Log a line for each part of the model that the run ignores, that makes messages larger
-    than necessary, or that does not fit the loss. A key that the user has set needs no advice.
+    """Log a line for each part of the model that the run ignores, or that makes messages larger
+    than necessary. A key that the user has set needs no advice.
     """
-    _warn_about_logits(task, model)
-    _warn_about_optimizer(model, experiment.training)
+    from fluffle.worker.training.keras.variables import overrides_method
+
+    if not overrides_method(model, "train_step"):
+        _warn_about_optimizer(model, experiment.training)
     if experiment.dp_sgd is None and "batch_size" not in chosen_keys(experiment.training):
         _warn_about_batch_size(task, experiment.training.batch_size)
     if experiment.weights is None:
         _log_frozen(model)
-
-
-def _warn_about_logits(task: Task, model: keras.Model) -> None:
-    """Warn if the loss takes probabilities, but the last layer does not give them, or if the loss
-    takes logits, but the last layer gives probabilities.
-    """
-    import keras
-
-    from fluffle.worker.checks.labels import keras_function_name, last_layer
-    from fluffle.worker.training.keras.variables import overrides_method
-
-    loss = loss_of(task, model)
-    layer = last_layer(model)
-    if layer is None or not keras_function_name(loss).endswith("crossentropy"):
-        return
-    if overrides_method(model, "train_step"):
-        return
-    if keras_function_name(loss).startswith("sparse_") and model.output_shape[-1] == 1:
-        return  # the labels do not fit this loss, which is checked elsewhere
-    given = getattr(layer, "activation", None)
-    name = getattr(given, "__name__", "")
-    if given is None or given is not getattr(keras.activations, name, None):
-        return  # the layer has no activation of Keras
-    activation = "softmax" if model.output_shape[-1] != 1 else "sigmoid"
-    if getattr(loss, "from_logits", False):
-        if name in _PROBABILITIES:
-            log.warning(
-                f"the last layer, {layer.name}, has activation='{name}', but the loss "
-                "takes logits. Remove the activation, or remove from_logits=True from the loss"
-            )
-    elif name not in _PROBABILITIES:
-        has = "no activation" if name == "linear" else f"activation='{name}'"
-        log.warning(
-            f"the last layer, {layer.name}, has {has}, but the loss takes probabilities. "
-            f"Set activation='{activation}' in the layer, or from_logits=True in the loss"
-        )
 
 
 def _warn_about_optimizer(model: keras.Model, training: TrainingTable) -> None:
@@ -82,10 +45,8 @@ def _warn_about_optimizer(model: keras.Model, training: TrainingTable) -> None:
     """
     from keras.optimizers import RMSprop
 
-    from fluffle.worker.training.keras.variables import overrides_method
-
     optimizer = model.optimizer if model.compiled else None
-    if optimizer is None or overrides_method(model, "train_step"):
+    if optimizer is None:
         return
     optimizer = getattr(optimizer, "inner_optimizer", optimizer)  # mixed precision wraps optimizers
     if _parameters(optimizer) == _parameters(RMSprop()):  # the default of compile()

@@ -10,6 +10,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fluffle.schemas import UserError
+from fluffle.schemas.other_names import explains_arguments
 from fluffle.worker import datasets
 from fluffle.worker.data.client_data import ClientData
 from fluffle.worker.data.declared_classes import encode_classes
@@ -47,6 +48,7 @@ def load_data(name: str) -> tuple[ClientData, ClientData]:
     )
 
 
+@explains_arguments
 def read_hub(
     name: str,
     *,

@@ -13,6 +13,7 @@ import numpy as np
 
 from fluffle.base.errors import requires_extra
 from fluffle.schemas import UserError
+from fluffle.schemas.other_names import explains_arguments
 from fluffle.worker.data.client_data import ClientData, empty_client_warnings
 from fluffle.worker.data.date_parsing import as_single_times, as_times, time_warnings
 from fluffle.worker.data.declared_classes import (
@@ -46,6 +47,7 @@ from fluffle.worker.files.unreadable import Unreadable
 _SHOWN_ENDINGS = ".png, .jpg, .jpeg, .tif, .bmp, .gif, .webp"
 
 
+@explains_arguments
 @record_readings
 def read_images(
     folder: str | Path,

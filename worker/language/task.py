@@ -24,6 +24,7 @@ from fluffle.plugins.code_files import GIVEN
 from fluffle.plugins.normalised_code import normalise_code
 from fluffle.schemas import UserError
 from fluffle.schemas.metadata.provenance import DataDescription
+from fluffle.schemas.other_names import explains_arguments
 from fluffle.worker.data.copies import signatures_of_texts
 from fluffle.worker.data.described_arrays import named_owners
 from fluffle.worker.data.description import Description, Division, with_description
@@ -270,6 +271,7 @@ class LanguageTask(TorchTask, label=GROUP, batch_weight=counted_labels, outputs=
         return super()._returned(part)
 
 
+@explains_arguments
 def language_task(
     model: Any,
     data: Any,
@@ -338,7 +340,7 @@ def language_task(
         max_length,
     )
     _check(request)
-    module = str(sys._getframe(1).f_globals.get("__name__"))
+    module = str(sys._getframe(2).f_globals.get("__name__"))  # 1 is the decorator
     own: dict[str, Any] = {"__module__": module, "request": request}
     if module.startswith(OWN_MODULE):
         return _task_with(own)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 import tempfile
 from collections.abc import Callable
+from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -14,16 +15,25 @@ from fluffle.worker.data.batched_sources import are_batches, batches_to_arrays
 from fluffle.worker.data.described_arrays import is_described, reduced_array
 from fluffle.worker.data.description import with_description
 from fluffle.worker.keras_internals import compiled_with, layers_of
-from fluffle.worker.tasks.keras.clone import copy_model, custom_objects_scope
+from fluffle.worker.tasks.keras.clone import copy_model, custom_objects_scope, parts_of_model
 from fluffle.worker.tasks.task import Task
 
 if TYPE_CHECKING:
     import keras
 
 
+@dataclass
+class _Compiled:
+    """Stands for the arguments with which a model was compiled."""
+
+    model: keras.Model
+
+
 def reducer_for(task: Task) -> Callable[[Any], Any]:
     """Returns a function for ``Pickler.reducer_override``, to pickle this task's class."""
     given = getattr(task, "given_examples", {})
+    #: For each layer and weight of a model that was pickled: the model, and the part's place.
+    places: dict[int, tuple[keras.Model, int]] = {}
 
     def reduced(value: Any) -> Any:
         if library := library_of(value):
@@ -38,6 +48,12 @@ def reducer_for(task: Task) -> Callable[[Any], Any]:
         keras = sys.modules.get("keras")
         if keras is None:
             return NotImplemented
+        if isinstance(value, _Compiled):  # the model is pickled now, and a loss may hold its parts
+            model = value.model
+            places.update({id(one): (model, i) for i, one in enumerate(parts_of_model(model))})
+            return dict, ({"optimizer": model.optimizer, **compiled_with(model)},)
+        if id(value) in places:
+            return _part, places[id(value)]
         if isinstance(value, keras.Model) and (value.built or value.weights):
             return _reduced_model(value)
         if isinstance(value, keras.Loss | keras.Metric | keras.Optimizer):
@@ -62,17 +78,23 @@ def _reduced_model(model: keras.Model) -> Any:
         file = Path(folder, "model.keras")
         twin.save(file)
         saved = file.read_bytes()
-    compiled = {"optimizer": model.optimizer, **compiled_with(model)} if model.compiled else None
-    return _model, (saved, own | by_name, compiled)
+    own |= {name: code for name, code in by_name.items() if code is not getattr(twin, "loss", None)}
+    # A state is pickled after its object, so the loss may refer to the model.
+    return _model, (saved, own), _Compiled(model) if model.compiled else None, None, None, _compile
 
 
-def _model(saved: bytes, own: dict[str, Any], compiled: dict[str, Any] | None) -> keras.Model:
+def _model(saved: bytes, own: dict[str, Any]) -> keras.Model:
     import keras
 
     with tempfile.TemporaryDirectory() as folder:
         file = Path(folder, "model.keras")
         file.write_bytes(saved)
-        model = keras.saving.load_model(file, own, compile=False, safe_mode=False)
-    if compiled is not None:
-        model.compile(**compiled)
-    return model
+        return keras.saving.load_model(file, own, compile=False, safe_mode=False)
+
+
+def _compile(model: keras.Model, arguments: dict[str, Any]) -> None:
+    model.compile(**arguments)
+
+
+def _part(model: keras.Model, place: int) -> Any:
+    return parts_of_model(model)[place]

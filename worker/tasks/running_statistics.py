@@ -15,8 +15,8 @@ from numpy.typing import NDArray
 from fluffle.schemas.tensors import is_float
 
 _NAMES = re.compile(
-    r"(\b|_)running_(mean|var|variance)$"  # PyTorch, MXNet
-    r"|(\b|_)moving_(mean|var|variance)(:0)?$"  # Keras
+    # PyTorch, MXNet, Keras, and the layers that people write after them, such as running_std_0
+    r"(\b|_)(running|moving)_(mean|var(iance)?|std(dev)?|cov(ar(iance)?)?|min|max)(_\d+)?(:0)?$"
     r"|\bbatch_stats\b.*\b(mean|var)$"  # Flax
     r"|\b(mean|var)_ema\b.*\b(average|hidden)$"  # Haiku
     r"|\._(mean|variance)$"  # PaddlePaddle
@@ -31,6 +31,8 @@ def statistics_in(arrays: Mapping[str, NDArray[Any]]) -> set[str]:
     >>> import numpy as np
     >>> statistics_in({"bn.weight": np.ones(2), "bn.running_var": np.ones(2)})
     {'bn.running_var'}
+    >>> statistics_in({"running_mean_net.weight": np.ones(2), "renorm.running_std": np.ones(2)})
+    {'renorm.running_std'}
     """
     if _are_numbered(arrays):
         return _before_counters(arrays) | _of_new_layers(arrays)

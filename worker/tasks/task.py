@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 import logging
 from abc import ABC, abstractmethod
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import cache, cached_property, reduce
 from numbers import Real
@@ -36,7 +36,13 @@ from fluffle.worker.data.description import with_description
 from fluffle.worker.data.description_diff import class_conflict
 from fluffle.worker.data.folds import Fold
 from fluffle.worker.data.groups import numbered_groups
-from fluffle.worker.data.nested_arrays import Examples, count_examples, leaves, map_structure
+from fluffle.worker.data.nested_arrays import (
+    Examples,
+    about_weights,
+    count_examples,
+    leaves,
+    map_structure,
+)
 from fluffle.worker.data.pairing import warn_about_row_order
 from fluffle.worker.data.partitions import (
     add_feature_noise,
@@ -81,8 +87,8 @@ class Task(ABC):
             the result of ``over_all``. Default: the accuracy, if the loss is a cross-entropy.
         loss_weights: The weight of each output's loss, by name or in order, as in Keras's
             ``compile``.
-        class_weight: The weight of each class in the training loss, such as ``{0: 1.0, 1: 9.0}``.
-            By default, all classes have the same weight.
+        class_weight: The weight of each class in the training loss, by its number or its name, such
+            as ``{0: 1.0, 1: 9.0}``. By default, all classes have the same weight.
         classes: The classes' names, in the order of their numbers, the same at every site. Labels
             that are names of classes become numbers. Labels of other classes are refused.
         columns: The names of the inputs' columns, in order. If ``dataset()`` returns a data frame,
@@ -112,7 +118,7 @@ class Task(ABC):
     loss: LossOrMetric = "sparse_categorical_crossentropy"
     metrics: Sequence[LossOrMetric] | None = None
     loss_weights: Any = None
-    class_weight: Mapping[int, float] | None = None
+    class_weight: Mapping[Any, float] | None = None
     classes: Sequence[str] | None = None
     columns: Sequence[str] | None = None
     data_dir: Path
@@ -508,6 +514,16 @@ def examples_of(task: Task, part: str) -> Examples:
     return with_description(task._noisy, found.y, description_of(found)) if has_noise else found
 
 
+def with_validation(task: Task, parts: Sequence[str]) -> Iterator[str]:
+    """Yields the names of these parts, and before "test" that of the task's own validation
+    examples. It looks for those only after the caller has checked the training examples.
+    """
+    for part in parts:
+        if part == "test" and ("validation" in task._read or task.validation() is not None):
+            yield "validation"
+        yield part
+
+
 def classes_of(task: Task) -> tuple[str, ...]:
     """Returns the names of the task's classes in order; () if they have none."""
     return names_of(task.classes) or description_of(_cached_examples(task, "test")).classes or ()
@@ -597,7 +613,7 @@ def _read_examples(task: Task, part: str) -> Examples:
         return _as_declared(task, part, found if isinstance(found, Examples) else Examples(*pair))
     kind = "nothing" if found is None else f"a {type(found).__name__}"
     of = f" of {len(found)}" if isinstance(found, tuple) else ""
-    raise UserError(f"{part}() returned {kind}{of}. Return Examples(x, y).")
+    raise UserError(f"{part}() returned {kind}{of}. Return Examples(x, y).{about_weights(found)}")
 
 
 def _check_files_are_read(examples: Examples, part: str) -> None:

@@ -67,6 +67,10 @@ class Drawn:
     epochs: int
     #: Whether whoever draws gives the model itself, or a function that makes it.
     gives_model: bool
+    #: The classes' names, by which a script may give ``class_weight``.
+    classes: tuple[str, ...] = ()
+    #: Words of the refusal, if the labels have a mistake that ``fit`` does not notice.
+    cause: str | None = None
     #: What was drawn, for people.
     parts: list[str] = field(default_factory=list)
 
@@ -88,6 +92,14 @@ class AddsLoss(layers.Layer):
         """x, as it is."""
         self.add_loss(0.01 * keras.ops.mean(keras.ops.square(x)))
         return x
+
+
+def largest_output(y: Any, predicted: Any) -> Any:
+    return keras.ops.max(predicted, axis=-1)
+
+
+def mean_output(y: Any, predicted: Any) -> Any:
+    return keras.ops.mean(predicted, axis=-1)
 
 
 class _Drawing:
@@ -126,10 +138,37 @@ class _Drawing:
         self._note(f"{name} {parameters}")
         self._note(f"{self._examples} examples by {batch}")
         epochs = 1 if self._systematic else self._choose([1, 1, 1, 2, 3])
-        return Drawn(
+        drawn = Drawn(
             model, x, y, compiled, name, rate, parameters, weights, of_class, batch, epochs,
             gives_model=self._chance(0.5), parts=self._parts,
         )  # fmt: skip
+        if not self._systematic:
+            self._as_people_write(drawn)
+        return drawn
+
+    def _as_people_write(self, drawn: Drawn) -> None:
+        """Add references to the model, second metrics, names of classes, and wrong labels."""
+        model, compiled, last = drawn.model, drawn.compiled, len(self._heads) - 1
+        if self._chance(0.5):
+            self._note("metrics and weighted_metrics")
+            for key, metric in (("metrics", mean_output), ("weighted_metrics", largest_output)):
+                each = [[metric] for _ in self._heads]
+                compiled[key] = each if last else each[0]
+        if drawn.class_weight and self._chance(0.7):
+            self._note("classes named by digits")
+            drawn.classes = ("2", "0", "1")
+        if self._heads[last] == "binary" and self._chance(0.3):
+            self._note("labels 1 and 2")
+            (drawn.y[last] if isinstance(drawn.y, list) else drawn.y)[...] += 1
+            losses = compiled["loss"]
+            name = "binary_crossentropy"
+            compiled["loss"] = [*losses[:last], name] if isinstance(losses, list) else name
+            drawn.cause = "takes labels from 0 to 1"
+        elif isinstance(compiled["loss"], str) and self._chance(0.5):
+            self._note("a penalty on the script's model")
+            loss, layer = keras.losses.get(compiled["loss"]), model.layers[-1]
+            kernel = self._choose([lambda: model.layers[-1].kernel, lambda: layer.kernel])
+            compiled["loss"] = lambda y, p: loss(y, p) + 0.1 * keras.ops.sum(kernel() ** 2)
 
     def _optimizer(self) -> tuple[str, float, dict[str, Any]]:
         """Name, learning rate and parameters."""

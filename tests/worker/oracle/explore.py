@@ -26,6 +26,7 @@ import numpy as np
 from fluffle import Task, keras_task
 from fluffle.plugins import user_code
 from fluffle.schemas import Experiment, Plan, Tensors, UserError
+from fluffle.worker.engines.dry_run import check
 from fluffle.worker.engines.registry import make_trainer
 from fluffle.worker.engines.runtime import configure
 from fluffle.worker.tasks.registry import _load
@@ -48,6 +49,7 @@ class Turn(NamedTuple):
     loss: float
     #: What the training raised, if it failed.
     error: str = ""
+    metrics: tuple[str, ...] = ()
 
 
 class Finding(NamedTuple):
@@ -76,6 +78,9 @@ def trained(seed: int, engine: str) -> Turn:
         "training": training,
     }
     plan = Plan.of(Experiment.model_validate(tables), "delta")
+    if drawn.cause:
+        check(Experiment.model_validate(tables))
+        raise AssertionError(f"no refusal says that the loss {drawn.cause}")
     if seed % 10 == 0:  # a run before had an equal plan, and another task
         user_code.register_local_class(_task(seed + 1, engine)[1])
         make_trainer(plan)
@@ -97,7 +102,8 @@ def trained(seed: int, engine: str) -> Turn:
             raise
         except Exception as error:
             return Turn(job_of(turn, weights), [], np.nan, f"{type(error).__name__}: {error}"[:500])
-    return Turn(job_of(turn, weights), list(found.tensors.values()), found.metrics["loss"])
+    values = list(found.tensors.values())
+    return Turn(job_of(turn, weights), values, found.metrics["loss"], metrics=(*found.metrics,))
 
 
 def _task(seed: int, engine: str) -> tuple[Any, type[Task]]:
@@ -116,8 +122,13 @@ def _task(seed: int, engine: str) -> tuple[Any, type[Task]]:
         drawn.model if drawn.gives_model else make,
         *((drawn.x, drawn.y), (drawn.x, drawn.y)),
         sample_weight=drawn.sample_weight,
-        class_weight=drawn.class_weight,
+        class_weight=(
+            {drawn.classes[number]: one for number, one in drawn.class_weight.items()}
+            if drawn.classes and drawn.class_weight
+            else drawn.class_weight
+        ),
     )
+    task.classes = drawn.classes or None
     return drawn, task
 
 
@@ -191,7 +202,9 @@ def compared(turn: Turn, fit: Fitting) -> Finding:
         return Finding("different", turn.error)
     if isinstance(answer, str):
         return Finding("no fit", answer)
-    weights, loss = answer
+    weights, loss, metrics = answer
+    if lacking := metrics - {*turn.metrics}:
+        return Finding("different", f"the turn lacks {sorted(lacking)}")
     if _has_part_of_the_nans(turn.weights, weights):
         return Finding("diverged")
     ours, theirs = [*turn.weights, np.array(turn.loss)], [*weights, np.array(loss)]
@@ -202,7 +215,7 @@ def compared(turn: Turn, fit: Fitting) -> Finding:
         return Finding("same")
     for number in range(AGAIN):
         fit.ask(turn.job._replace(noise=NOISE * (1 + number / AGAIN)))
-        again, its_loss = fit.answer()
+        again, its_loss, _ = fit.answer()
         for i, value in enumerate([*again, np.array(its_loss)]):
             allowed[i] = max(allowed[i], TIMES * _largest(value - theirs[i]))
     wrong = [i for i, (a, b) in enumerate(zip(off, allowed, strict=True)) if not a <= b]
@@ -254,7 +267,9 @@ def explore(seeds: Sequence[int], engine: str) -> Iterator[tuple[int, Finding]]:
                 try:
                     turn = trained(seed, engine)
                 except UserError as error:
-                    finding = Finding("refused", str(error))
+                    cause = _task(seed, engine)[0].cause
+                    is_right = cause and cause in str(error)
+                    finding = Finding("same") if is_right else Finding("refused", str(error))
                 except Exception as error:
                     finding = Finding("different", f"{type(error).__name__}: {error}"[:500])
             if before is not None:

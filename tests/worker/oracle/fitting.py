@@ -29,8 +29,8 @@ class Job(NamedTuple):
     noise: float = 0.0
 
 
-def fitted(job: Job) -> tuple[list[Any], float]:
-    """The weights and the last epoch's loss."""
+def fitted(job: Job) -> tuple[list[Any], float, set[str]]:
+    """The weights, the last epoch's loss, and the names of the metrics."""
     import keras
 
     from tests.worker.oracle.drawing import draw
@@ -68,11 +68,11 @@ def fitted(job: Job) -> tuple[list[Any], float]:
     saying = keras.callbacks.LambdaCallback(
         on_train_batch_end=lambda _, logs: means.append(float(logs["loss"]))
     )
-    model.fit(
+    history = model.fit(
         InOrder(), shuffle=False, verbose=0, class_weight=drawn.class_weight, callbacks=[saying]
     )
     weights = [keras.ops.convert_to_numpy(v.value) for v in weights_of(model)]
-    return weights, _last(means, job.batches)
+    return weights, _last(means, job.batches), {*history.history}
 
 
 def _last(means: list[float], batches: list[list[Any]]) -> float:

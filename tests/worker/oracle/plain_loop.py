@@ -8,7 +8,6 @@ stated what its loss needs may instead be refused with the remedy. Exit code 1 i
 from __future__ import annotations
 
 import argparse
-import copy
 import sys
 import warnings
 from typing import Any
@@ -54,7 +53,8 @@ def compare(program: Program) -> None:
     for name, expected in () if micro else program.got.items():
         assert got[name] == expected, f"{name} got {got[name][0]} instead of {expected[0]}"
     metrics, _ = trainer.evaluate(tensors)
-    expected = _of_all_examples(program, ours)
+    model.load_state_dict(ours.state_dict())
+    expected = _of_all_examples(program, model.eval())
     assert metrics == pytest.approx(expected, rel=1e-4, abs=1e-6), f"{metrics} != {expected}"
 
 
@@ -75,9 +75,9 @@ def _task_of(program: Program) -> Any:
 
 
 def _plain_turn(program: Program, seed: int) -> Any:
-    """Trains as PyTorch's tutorial does, with the turn's random numbers."""
+    """Trains the script's own model as PyTorch's tutorial does, with the turn's random numbers."""
     arguments = program.arguments
-    model = copy.deepcopy(arguments["model"]).to(device())
+    model = arguments["model"].to(device())
     optimizer = torch.optim.SGD(model.parameters(), RATE)
     rng = JOB.streams(seed).generator("order")
     torch.manual_seed(int(rng.integers(2**63)))

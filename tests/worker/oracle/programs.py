@@ -8,6 +8,7 @@ from __future__ import annotations
 import random
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
+from functools import partial
 from types import SimpleNamespace
 from typing import Any, NamedTuple
 
@@ -266,9 +267,27 @@ class Model(nn.Module):
         last = nn.Linear(6, torch.Size(shape).numel())
         hidden = (nn.Linear(INPUTS, 6), nn.Tanh(), nn.Dropout(dropout))
         self.layers = nn.Sequential(*hidden, last, nn.Unflatten(1, shape))
+        self.route: Any = None
 
     def forward(self, x: Any) -> Any:
-        return self.layers(x.x if isinstance(x, Graph) else x)
+        return (self.route or self.layers)(x.x if isinstance(x, Graph) else x)
+
+
+#: Ways in which a model's own functions hold its layers.
+ROUTES: dict[str, Callable[[Any], Any]] = {
+    "none": lambda model: None,
+    "lambda": lambda model: lambda x: model.layers(x),
+    "default": lambda model: lambda x, layers=model.layers: layers(x),
+    "partial": lambda model: partial(lambda layer, x: model.layers[1:](layer(x)), model.layers[0]),
+}
+#: Ways in which a loss holds the weights of the script's model.
+PENALTIES: dict[str, Callable[[Any], Callable[[], Any]]] = {
+    "model": lambda model: lambda: sum(one.square().sum() for one in model.parameters()),
+    "layer": lambda model: partial(lambda layer: layer.weight.square().sum(), model.layers[0]),
+    "list": lambda model: partial(
+        lambda each: sum(map(torch.norm, each)), [*model.parameters()][::2]
+    ),
+}
 
 
 def shown(value: Any) -> Any:
@@ -331,6 +350,7 @@ def draw(seed: int) -> Program:
     item = _draw_data(program, problem, choose)
     _draw_code(program, problem, item, choose)
     _draw_metrics(program, problem, choose)
+    _draw_references(program, random.Random(-seed))
     choose("batch_size", (1, 2, 5, 8, 32))
     program.arguments["drop_last"] = choose("drop_last", (False, False, True))
     if choose("sampler", (False, False, True)):
@@ -355,7 +375,46 @@ MISTAKES: dict[str, Callable[[Program], dict[str, Any]]] = {
     "the sampler draws the position 99": lambda program: {"sampler": [0, 99]},
     "sampler yields batches": lambda program: {"sampler": [[0, 1], [2, 3]]},
     "returned a float": lambda program: {"loss": None, "step": lambda model, batch: 1.0},
+    "mean loss first": lambda program: _with_step(
+        program, lambda loss, outputs, _: (outputs, loss)
+    ),
+    "returns two losses": lambda program: _with_step(
+        program, lambda loss, outputs, _: (loss, outputs.square().mean())
+    ),
+    "not a weight of the copy": lambda program: _with_step(
+        program, lambda loss, _, script: loss + 0 * script.layers[0].weight.sum()
+    ),
 }
+
+
+def _with_step(program: Program, returned: Any) -> dict[str, Any]:
+    """returned: gets the loss, the outputs and the script's model."""
+    script = program.arguments["model"]
+    return {
+        "loss": None,
+        "step": lambda model, batch: returned(*program.compute(model, batch)[:2], script),
+    }
+
+
+def _draw_references(program: Program, rng: random.Random) -> None:
+    choices, arguments = program.choices, program.arguments
+    model = arguments["model"]
+    choices["route"] = rng.choice(["none", "none", *ROUTES])
+    model.route = ROUTES[choices["route"]](model)
+    if "loss" in program.functions and choices["step"] == "none" and not program.sums:
+        choices["penalty"] = rng.choice([*PENALTIES])
+        penalty, loss, compute = (
+            PENALTIES[choices["penalty"]](model),
+            arguments["loss"],
+            program.compute,
+        )
+        arguments["loss"] = lambda outputs, y: loss(outputs, y) + 0.1 * penalty()
+
+        def with_penalty(model: Any, batch: Any) -> Any:
+            value, *others = compute(model, batch)
+            return value + 0.1 * penalty(), *others
+
+        program.compute = with_penalty
 
 
 def _draw_data(program: Program, problem: Problem, choose: Any) -> Item:

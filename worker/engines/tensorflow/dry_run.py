@@ -14,16 +14,11 @@ from fluffle.plugins import user_code
 from fluffle.plugins.keras_2 import keras_2_hint
 from fluffle.schemas import Experiment, Plan, UserError
 from fluffle.worker.checks.data_warnings import warn_about_data
-from fluffle.worker.checks.labels import (
-    check_arrays,
-    check_labels,
-    check_last_layer,
-    check_outputs,
-    check_tokens,
-)
+from fluffle.worker.checks.labels import check_examples, check_last_layer
 from fluffle.worker.checks.logger import log
 from fluffle.worker.checks.metrics import check_metrics
 from fluffle.worker.checks.missing_values import check_numbers
+from fluffle.worker.checks.other_weights import check_inside
 from fluffle.worker.data.nested_arrays import (
     Examples,
     count_examples,
@@ -42,7 +37,7 @@ from fluffle.worker.tasks.keras.losses import (
 )
 from fluffle.worker.tasks.keras.sample_weights import broadcast_weights, weights_of
 from fluffle.worker.tasks.registry import TASKS, users_code
-from fluffle.worker.tasks.task import StreamedTask, Task, examples_of
+from fluffle.worker.tasks.task import StreamedTask, Task, examples_of, with_validation
 from fluffle.worker.type_aliases import Tensor
 
 if TYPE_CHECKING:
@@ -133,17 +128,16 @@ def try_out(
     check_last_layer(model)
     non_trainable_of(model)  # raises an error if a weight cannot be sent
     parameters = [v.value for v in parameters_of(model)]
-    for part in parts:
+    for part in with_validation(task, parts):
+        check_examples(task, part, model)
+        if part == "validation":
+            continue
         examples = examples_of(task, part)
-        check_arrays(part, examples)
         first = itemgetter(slice(fixed_batch_size(model) or _BATCH))
         x, y = (
             map_structure(partial(tensor, part=part), map_structure(first, one)) for one in examples
         )
         y = targets_or_none(y)
-        if y is not None:
-            check_outputs(task, part, examples, model)
-        check_tokens(task, part, examples, model)
         if own_step and part == "dataset":
             _run_own_step(model, "train_step", task.preprocess(x), y)
             continue
@@ -151,12 +145,10 @@ def try_out(
             metrics = _run_own_step(model, "test_step", task.preprocess(x), y)
             check_metrics({**metrics, **try_metrics(task, model, over_all)}, experiment, task)
             return
-        with _trial_evaluation(own_step and model.loss is None), tf.GradientTape() as tape:
+        with _own_tape(model, own_step and model.loss is None) as tape:
             if y is None:
                 check_needs_no_targets(task, part, model)
             predicted = _predicted(task, model, part, x)
-            if y is not None:
-                check_labels(task, part, examples, model)
             try:
                 loss = model.compute_loss(x, y, predicted, training=part == "dataset")
                 model.compute_metrics(x, y, predicted)
@@ -192,14 +184,16 @@ def try_out(
 
 
 @contextmanager
-def _trial_evaluation(is_doubtful: bool) -> Iterator[None]:
-    """Inside this context, a model is evaluated.
+def _own_tape(model: keras.Model, is_doubtful: bool = False) -> Iterator[Any]:
+    """Yields a tape. Raises: UserError if it has watched a variable that the model lacks.
 
-    is_doubtful: whether the evaluation may fail because the model has its own ``train_step``. If it
-    fails, the UserError then says what an evaluation needs.
+    is_doubtful: whether an evaluation may fail because the model has only its own ``train_step``.
     """
+    import tensorflow as tf
+
     try:
-        yield
+        with (tape := tf.GradientTape()):
+            yield tape
     except UserError as error:
         if not is_doubtful:
             raise
@@ -207,6 +201,9 @@ def _trial_evaluation(is_doubtful: bool) -> Iterator[None]:
             "the model has its own train_step(), but cannot be evaluated. Write a test_step(), "
             "or compile the model with a loss."
         ) from error
+    finally:  # such a variable is also the likely cause of an error
+        own = {id(v.value) for v in model.variables}
+        check_inside(v.name for v in tape.watched_variables() if id(v) not in own)
 
 
 def _check_groups(task: Task, experiment: Experiment) -> None:
@@ -235,7 +232,8 @@ def _run_own_step(model: keras.Model, method: str, x: Any, y: Any) -> dict[str, 
 
     from fluffle.worker.training.keras.building import floats
 
-    metrics = getattr(model, method)(keras.utils.pack_x_y_sample_weight(x, y))
+    with _own_tape(model):
+        metrics = getattr(model, method)(keras.utils.pack_x_y_sample_weight(x, y))
     if not isinstance(metrics, dict) or (method == "test_step" and not floats(metrics)):
         raise UserError(f"{method}() must return a dict of losses and metrics")
     return floats(metrics)

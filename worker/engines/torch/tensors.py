@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator, Mapping
 from typing import Any
 
 import numpy as np
@@ -9,6 +10,7 @@ import torch
 from numpy.typing import NDArray
 
 from fluffle.schemas.tensors import DTYPES
+from fluffle.worker.tasks.redirection import parts_of
 
 _BFLOAT16 = DTYPES["bfloat16"]
 
@@ -35,3 +37,39 @@ def describe_value(value: Any) -> str:
     if not isinstance(value, torch.Tensor):
         return type(value).__name__
     return f"{str(value.dtype).removeprefix('torch.')}{list(value.shape)}"
+
+
+def arrays_in(value: Any) -> Iterator[Any]:
+    """Yields the tensors, arrays and pictures in an item or a batch."""
+    waiting = [value]
+    opened = set()
+    for one in waiting:  # it grows
+        if torch.is_tensor(one) or hasattr(one, "tobytes"):
+            yield one
+        elif not callable(one) and id(one) not in opened:
+            opened.add(id(one))
+            waiting += (one if isinstance(one, Mapping) else parts_of(one)).values()
+
+
+def bytes_in(value: Any) -> tuple[bytes, ...]:
+    """Returns the contents of an item or a batch, to compare them."""
+    arrays = (view_of(one.to_dense()) if torch.is_tensor(one) else one for one in arrays_in(value))
+    return tuple(one.tobytes() for one in arrays)
+
+
+def graph_of(value: Any) -> set[Any]:
+    """Returns the nodes of autograd through which the gradients of a value's tensors pass."""
+    tensors = (one for one in arrays_in(value) if getattr(one, "requires_grad", False))
+    waiting = [torch.autograd.graph.get_gradient_edge(one).node for one in tensors]
+    nodes = set()
+    for node in waiting:  # it grows
+        if node is not None and node not in nodes:
+            nodes.add(node)
+            waiting += [following for following, _ in node.next_functions]
+    return nodes
+
+
+def sources_of(value: Any) -> dict[int, torch.Tensor]:
+    """Returns the tensors in which these gradients end, by their ids."""
+    ends = (node.variable for node in graph_of(value) if hasattr(node, "variable"))
+    return {id(one): one for one in ends}

@@ -12,7 +12,7 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from fluffle.base.global_random import temporary_seed
+from fluffle.base.global_random import ONE_AT_A_TIME, temporary_seed
 from fluffle.schemas import Plan, Tensors, UserError
 from fluffle.schemas.metrics.client_spread import MEASURES
 from fluffle.schemas.tensors import Array, first_non_finite, group, spec, tensors_sha256
@@ -44,6 +44,7 @@ from fluffle.worker.engines.torch.tensors import view_of
 from fluffle.worker.metrics.binary_scores import ScoreCollector
 from fluffle.worker.tasks.per_client_metrics import Indices
 from fluffle.worker.tasks.registry import users_code
+from fluffle.worker.tasks.torch.copies import layers_and_weights, task_for
 from fluffle.worker.tasks.torch.loaders import check_agrees
 from fluffle.worker.tasks.torch.task import TorchTask, loaded_part, loading_of
 from fluffle.worker.training.algorithms.base import Algorithm, Context, Given, OfBatch, check_shape
@@ -71,10 +72,12 @@ class TorchTrainer(ModelTrainer):
         """Raises: UserError for models and plans that cannot be trained."""
         super().__init__(plan)
         _check_algorithm(plan, self._algorithm)
-        self.weights = new_weights(plan, self.task, device())
-        self.model = self.weights.model
+        with ONE_AT_A_TIME:  # the next model() may replace what the task's functions refer to
+            self.weights = new_weights(plan, self.task, device())
+            self.model = self.weights.model
+            self.task = task_for(self.task, self.model)
         self.counters = Counters(self.model)
-        move_members(self.task, device())
+        move_members(self.task, device(), layers_and_weights(self.model))
         self._as_stated = Objective(self.task, self.model, device())
         self.metrics = self._as_stated.metrics
         self._travel = self.weights.travel

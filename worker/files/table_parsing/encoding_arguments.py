@@ -164,6 +164,11 @@ def _by_column(argument: str, value: Any) -> dict[str, tuple[str, Any]]:
     pairs = value if isinstance(value, Mapping) else dict.fromkeys(_as_list(value), _LEARN)
     if without := [name for name, one in pairs.items() if one is None]:
         raise UserError(f"{argument}= has None for {without[0]!r}. Write a value, or remove it.")
+    if inner := [name for name, one in pairs.items() if isinstance(one, Mapping)]:
+        raise UserError(
+            f"{argument}= has a dict for {inner[0]!r}, whose values have no effect. Write a list. "
+            "To replace cells by numbers, map them with pandas, and use fl.read_frame."
+        )
     return {column_key(str(name)): (str(name), one) for name, one in pairs.items()}
 
 

@@ -17,6 +17,7 @@ from fluffle.worker.keras_internals import (
     producer_of,
 )
 from fluffle.worker.tasks.error_text import quoted
+from fluffle.worker.tasks.redirection import redirected
 
 if TYPE_CHECKING:
     import keras
@@ -32,14 +33,26 @@ def copy_model(model: keras.Model) -> keras.Model:
             twin.set_weights(model.get_weights())
         if model.compiled:
             optimizer = type(model.optimizer).from_config(model.optimizer.get_config())
-            twin.compile(optimizer, **compiled_with(model))
+            twins = dict(zip(map(id, parts_of_model(model)), parts_of_model(twin), strict=True))
+            twin.compile(optimizer, **redirected(compiled_with(model), twins))
     except Exception as error:
         raise UserError(
             f"Fluffle cannot make a copy of {type(model).__name__} for each client. Pass a "
             "function that makes and compiles the model: keras_task(make, …) "
             f"({quoted(error)})"
         ) from error
+    given = {*map(id, model.weights)}
+    if shared := [one.path for one in twin.trainable_weights if id(one) in given]:
+        raise UserError(
+            f"each copy of {type(model).__name__} has the same weight {shared[0]}, so one client's "
+            "training would change the others. Make the layers in __init__."
+        )
     return twin
+
+
+def parts_of_model(model: keras.Model) -> list[Any]:
+    """Returns the model, its layers and its weights, in the same order as for a copy."""
+    return [*layers_of(model), *model.weights]
 
 
 #: This lock is held while users' functions have temporary names.

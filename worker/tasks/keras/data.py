@@ -19,6 +19,7 @@ from fluffle.worker.data.client_data import ClientData
 from fluffle.worker.data.concatenation import joined_examples, warn_if_pair
 from fluffle.worker.data.nested_arrays import (
     Examples,
+    about_weights,
     check_sized,
     count_examples,
     no_targets,
@@ -65,7 +66,7 @@ def part_of(data: Any, source: str) -> KerasExamples:
         raise UserError(
             f"{source} is a {type(data).__name__} whose entries may be clients, inputs or "
             "examples. Pass a tuple (x, y), or (x, None) without targets. For clients, pass a dict "
-            "with such a tuple for each, or owners=."
+            f"with such a tuple for each, or owners=.{about_weights(data)}"
         )
     return KerasExamples(data)
 
@@ -106,7 +107,7 @@ def _of_client(data: Any, source: str) -> Examples:
     if not _is_pair(found):
         raise UserError(
             f"{source} is a {type(data).__name__}, but must be a pair (x, y), a tf.data.Dataset, "
-            "a PyDataset or a DataLoader"
+            f"a PyDataset or a DataLoader.{about_weights(data)}"
         )
     check_sized(found[0], found[1], source)
     in_x, in_y = map(count_examples, found)

@@ -39,10 +39,10 @@ def keras_task(
     test: Pair,
     *,
     validation: Pair = None,
-    metrics: Sequence[Any] | None = None,
+    metrics: Sequence[Any] | Mapping[str, Any] | None = None,
     owners: Sequence[int] | NDArray[Any] | None = None,
     groups: Sequence[Any] | NDArray[Any] | None = None,
-    class_weight: Mapping[int, float] | None = None,
+    class_weight: Mapping[Any, float] | None = None,
     sample_weight: Sequence[float] | NDArray[Any] | None = None,
 ) -> type[Task]:
     """Make a task from the Keras model and the data that you would pass to ``model.fit``.
@@ -64,12 +64,13 @@ def keras_task(
         validation: Examples that decide when the run stops and which version is the best one, such
             as a later period of a time series, in one of the same forms. Those of all clients are
             measured together. Default: ``task.validation`` holds out a share of ``train``.
-        metrics: A list such as ``["accuracy", "f1"]``, as in ``Task``. Default: the metrics of
-            ``compile``.
+        metrics: A list such as ``["accuracy", "f1"]``, as in ``Task``. Default: the ``metrics`` and
+            ``weighted_metrics`` of ``compile``.
         owners: The owner of each training example (0, 1, 2, …), for ``partition="natural"``.
         groups: The patient, device or author of each training example. When validation examples are
             held out, all examples of a group stay together.
         class_weight, sample_weight: The weights of examples in the training loss, as for ``fit``.
+            A class may also have its name as the key. No metric uses these weights.
 
     Returns:
         A subclass of ``Task``, for ``fl.run(task=…)``.

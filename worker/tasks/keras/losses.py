@@ -24,6 +24,9 @@ from fluffle.worker.tasks.keras.accuracy import (
     has_class_numbers,
     has_several_labels,
 )
+from fluffle.worker.tasks.keras.clone import parts_of_model
+from fluffle.worker.tasks.keras.outputs import by_output, output_keys
+from fluffle.worker.tasks.redirection import redirected
 from fluffle.worker.tasks.task import Task
 from fluffle.worker.type_aliases import LossOrMetric
 
@@ -50,13 +53,20 @@ def compile_model(
     """
     import keras
 
-    loss = loss_of(task, model)
+    # If model() keeps its result, as in self.net, the loss must stay with this model.
+    loss = redirected(loss_of(task, model), {id(part): part for part in parts_of_model(model)})
     metrics = metrics_of(task, model)
+    given = compiled_with(model) if model.compiled and task.metrics is None else {}
+    further = given["weighted_metrics"] if given.get("metrics") is not None else None
     if over_all := [*metrics_over_all(task, model).values()]:
         kept = keras_reported_metrics(task, model)
         metrics = [one for one in metrics if one not in over_all or one in kept]
     if is_binary(loss):
-        metrics = _map_nested(partial(_for_binary_loss, task, model, loss), metrics)
+        fitting = partial(_for_binary_loss, task, model, loss)
+        metrics, further = _map_nested(fitting, [metrics, further])
+    metrics, further = _map_nested(_Metrics().made, [metrics, further])
+    if weighted:
+        metrics, further = None, _joined(task, model, metrics, further) if further else metrics
     # If the model is already compiled, call Keras's own compile(). The model may have its own
     # compile(), which takes other arguments. All other changes that the model's own compile() has
     # made to the model remain.
@@ -68,11 +78,20 @@ def compile_model(
         ),
         loss_weights=_compile_argument(task, model, "loss_weights"),
         # With an empty list of metrics, Keras would need a target for each output.
-        **{
-            "weighted_metrics" if weighted else "metrics": _map_nested(_Metrics().made, metrics)
-            or None
-        },
+        metrics=metrics or None,
+        weighted_metrics=further or None,
     )
+
+
+def _joined(task: Task, model: keras.Model, *metrics: Any) -> list[Any]:
+    """Returns several values of ``metrics=`` as one."""
+    import keras
+
+    keys = output_keys(task, model)
+    if len(keys) == 1:
+        return list(keras.tree.flatten(metrics))
+    each = zip(*(by_output(one or None, keys) for one in metrics), strict=True)
+    return [[one for one in keras.tree.flatten(own) if one is not None] for own in each]
 
 
 def metrics_of(task: Task, model: keras.Model) -> Any:
@@ -151,7 +170,10 @@ def _compile_argument(task: Task, model: keras.Model, name: str) -> Any:
         return own.__func__  # Python binds the function in ``loss = my_function`` as a method
     if own is not getattr(Task, name):
         return own
-    given = compiled_with(model)[name] if model.compiled else None
+    compiled = compiled_with(model) if model.compiled else {}
+    given = compiled.get(name)
+    if given is None and name == "metrics":
+        given = compiled.get("weighted_metrics")
     return own if given is None and not task._fluffle.lacks_targets else given
 
 

@@ -5,7 +5,6 @@ This module imports PyTorch only inside methods, so every process can import it.
 
 from __future__ import annotations
 
-import copy
 import importlib.util
 import inspect
 import sys
@@ -20,7 +19,6 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fluffle.base.command_lines import install_command
-from fluffle.base.errors import describe
 from fluffle.base.global_random import temporary_seed
 from fluffle.plugins.code_files import GIVEN
 from fluffle.schemas import UserError
@@ -31,6 +29,7 @@ from fluffle.worker.data.alignment import description_of
 from fluffle.worker.data.described_arrays import named_owners
 from fluffle.worker.tasks.internals import TaskInternals
 from fluffle.worker.tasks.task import Task, check_no_share, examples_of
+from fluffle.worker.tasks.torch.copies import copy_of
 from fluffle.worker.tasks.torch.data import (
     LISTS_OF_CLIENTS,
     TorchExamples,
@@ -41,7 +40,6 @@ from fluffle.worker.tasks.torch.data import (
 from fluffle.worker.tasks.torch.description import describe_model, is_module
 from fluffle.worker.tasks.torch.labels import Place
 from fluffle.worker.tasks.torch.loaders import check_agrees, unwrap_loaders
-from fluffle.worker.torch_internals import has_hooks
 from fluffle.worker.type_aliases import Nested, Tensor
 
 if TYPE_CHECKING:
@@ -99,6 +97,8 @@ class TorchInternals(TaskInternals):
     loading: Loading = _PLAIN
     #: Whether the model was made before the run, so that the run's seed has not drawn its weights.
     has_module: bool = False
+    #: The module of which ``torch_task`` gives each trainer a copy.
+    module: Any = None
     #: The data whose collators ``torch_task`` has compared. Other processes get them only after
     #: calls that may have changed the first.
     compared: tuple[Any, ...] = ()
@@ -432,7 +432,7 @@ def torch_task(
     check_no_share(validation)
 
     def made(self: TorchTask) -> nn.Module:
-        return _copy_of(model) if is_module(model) else model()
+        return copy_of(model) if is_module(model) else model()
 
     datasets, loader = unwrap_loaders(train, "dataset()")
     _, test_loader = unwrap_loaders(test, "test()")
@@ -463,6 +463,7 @@ def torch_task(
     internals = replace(
         TorchTask._fluffle, has_module=is_module(model), compared=(train, test, validation)
     )
+    internals.module = model if is_module(model) else None
     if loader:
         internals.defaults = lambda _: {"training.batch_size": loader.batch_size}
     own: dict[str, Any] = {
@@ -489,31 +490,3 @@ def torch_task(
     elif clients := clients_of(datasets):
         own |= {"is_natural": True, "clients_of_data": len(clients)}
     return type("TorchTask", (TorchTask,), own, groups=groups, **loading)
-
-
-def _copy_of(model: Any) -> nn.Module:
-    """Raises: UserError if there is no copy that trains as the model does."""
-    places = set()
-    for key, parameter in model.named_parameters():
-        has_values = not getattr(parameter, "materialize", None) and parameter.numel() > 0
-        place = parameter.data_ptr() if has_values else key
-        if place in places or has_hooks(parameter):
-            lost = "its shared memory" if place in places else "its hook"
-            raise UserError(
-                f"in a copy of the model, {key} would lose {lost}. Give torch_task a function that "
-                "makes the model."
-            )
-        places.add(place)
-    try:
-        copied = copy.deepcopy(model)
-    except (RuntimeError, TypeError) as error:
-        raise UserError(
-            f"the model cannot be copied ({describe(error, 200)}). Give torch_task a function "
-            "that makes the model."
-        ) from error
-    if not all(parameter.is_leaf for parameter in copied.parameters()):
-        raise UserError(
-            "a copy of a module from torch.jit.script or trace cannot be trained. Give torch_task "
-            "the plain module, or a function that makes the model."
-        )
-    return copied

@@ -15,7 +15,6 @@ import numpy as np
 
 from fluffle.schemas import UserError
 from fluffle.worker.checks.batch_means import examples_to_try, warn_about_batch_means
-from fluffle.worker.checks.labels import last_layer
 from fluffle.worker.checks.logger import log
 from fluffle.worker.data.nested_arrays import count_examples, is_structured, map_structure
 from fluffle.worker.keras_internals import mask_of
@@ -34,6 +33,7 @@ from fluffle.worker.tasks.keras.losses import (
     loss_of,
     metrics_of,
 )
+from fluffle.worker.tasks.keras.outputs import last_layer
 from fluffle.worker.tasks.per_client_metrics import Indices
 from fluffle.worker.tasks.task import Task, examples_of, positive_of
 from fluffle.worker.training.model_trainer import batches_of

@@ -9,6 +9,8 @@ error instead of computing wrong results.
 from __future__ import annotations
 
 import hashlib
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any
 
 import keras
@@ -81,6 +83,20 @@ def tables_of(model: keras.Model) -> np.ndarray[Any, np.dtype[np.uint8]] | None:
     if not found:
         return None
     return np.frombuffer(hashlib.sha256(repr(found).encode()).digest(), np.uint8)
+
+
+@contextmanager
+def variables_read() -> Iterator[list[Variable]]:
+    """Yields a list of the variables that are read in this context, in which none changes."""
+    read = []
+
+    class Reading(keras.StatelessScope):  # type: ignore[misc]
+        def get_current_value(self, variable: Variable) -> Any:
+            read.append(variable)
+            return super().get_current_value(variable)
+
+    with Reading():
+        yield read
 
 
 def check_model(model: keras.Model) -> None:

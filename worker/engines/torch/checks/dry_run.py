@@ -21,7 +21,8 @@ from fluffle.worker.checks.data_warnings import warn_without_model
 from fluffle.worker.checks.labels import check_arrays
 from fluffle.worker.checks.logger import log
 from fluffle.worker.checks.metrics import check_metrics
-from fluffle.worker.data.nested_arrays import leaves, named_leaves
+from fluffle.worker.data.nested_arrays import named_leaves
+from fluffle.worker.engines.torch.checks.left_out import check_gradient, check_unsent
 from fluffle.worker.engines.torch.checks.metrics import try_metrics
 from fluffle.worker.engines.torch.checks.outputs import (
     advice,
@@ -38,6 +39,7 @@ from fluffle.worker.engines.torch.checks.task_summary import (
 )
 from fluffle.worker.engines.torch.contract.probe import TaskProbe
 from fluffle.worker.engines.torch.data.batches import TorchBatch, given_targets
+from fluffle.worker.engines.torch.data.held_out import stay_random
 from fluffle.worker.engines.torch.device.error_hints import explain_gpu_errors
 from fluffle.worker.engines.torch.device.memory import note_training
 from fluffle.worker.engines.torch.device.selection import on_one_core
@@ -46,12 +48,12 @@ from fluffle.worker.engines.torch.model.peft_adapters import warning_of_base
 from fluffle.worker.engines.torch.model.weights import ModuleWeights, new_model
 from fluffle.worker.engines.torch.step.metric_meter import MetricMeter
 from fluffle.worker.engines.torch.step.predictions import THRESHOLDS
-from fluffle.worker.engines.torch.tensors import describe_value, view_of
+from fluffle.worker.engines.torch.tensors import bytes_in, describe_value
 from fluffle.worker.engines.torch.trainer import TorchTrainer
 from fluffle.worker.metrics.accumulator import naming_examples
 from fluffle.worker.tasks.per_client_metrics import Indices
 from fluffle.worker.tasks.registry import load_task, users_code
-from fluffle.worker.tasks.task import Task, examples_of
+from fluffle.worker.tasks.task import Task, examples_of, with_validation
 from fluffle.worker.tasks.torch.data import LISTS_OF_CLIENTS, with_tensors
 from fluffle.worker.tasks.torch.task import (
     TorchTask,
@@ -100,14 +102,14 @@ def _try_parts(plan: Plan, experiment: Experiment | None) -> None:
     # A sweep warns only once. Workers do not repeat what was said before the run.
     is_first = has_test or not task.clients
     warns = log.isEnabledFor(logging.WARNING) and is_first
-    for part in parts:
+    for part in with_validation(task, parts):
         check_arrays(part, examples_of(task, part))
         probe = trainer.prepared(part, training=part == "dataset")
         with naming_examples(f"{part}():"):
             metrics, outputs = _try_batch(trainer, probe)
         if warns and part == parts[-1]:
             warn_about_outputs(probe, outputs)
-            _warn_of_random_collate(trainer.prepared(part, training=False))
+            _warn_of_random_evaluations(trainer.prepared(part, training=False))
         if part == "test":
             with naming_examples("test():"):
                 metrics |= try_metrics(trainer, warns)
@@ -120,8 +122,12 @@ def _try_parts(plan: Plan, experiment: Experiment | None) -> None:
     with temporary_seed(trainer.plan.seed):
         passes = [trainer.sampler.drawn()]
     has_inputs = all(loaded_part(task, part).items is None for part in parts)
-    if has_test and has_inputs:
-        _refuse_own_collate(task)
+    has_own = has_collate(task) or loading_of(task).test_collate
+    if has_test and has_inputs and has_own and not loaded_part(task, "dataset").is_of_tensors:
+        raise UserError(
+            "collate has no effect, because the examples are arrays, which Fluffle cuts into "
+            "batches itself. Pass a TensorDataset, or use augment or preprocess instead."
+        )
     probe = trainer.prepared("dataset", training=True)
     repeats = _is_repeatable(trainer, probe, passes) if warns else False
     _try_again(trainer, probe, warns=repeats)
@@ -140,7 +146,7 @@ def _try_parts(plan: Plan, experiment: Experiment | None) -> None:
         unused = trainer.sampler.unused_warning(passes)
         for line in filter(None, [*others, unused]):
             log.warning("%s", line)
-    tried_tasks.add(task)
+    tried_tasks.add(load_task(plan))
 
 
 def _with_new_model(plan: Plan) -> TorchTrainer:
@@ -162,15 +168,6 @@ def _with_new_model(plan: Plan) -> TorchTrainer:
                 "the start of another. Make the layers in model(), or use copy.deepcopy."
             )
     return trainer
-
-
-def _refuse_own_collate(task: TorchTask) -> None:
-    has_own = has_collate(task) or loading_of(task).test_collate
-    if has_own and not loaded_part(task, "dataset").is_of_tensors:
-        raise UserError(
-            "collate has no effect, because the examples are arrays, which Fluffle cuts into "
-            "batches itself. Pass a TensorDataset, or use augment or preprocess instead."
-        )
 
 
 def _warn_of_micro_batches(probe: TaskProbe) -> None:
@@ -197,20 +194,19 @@ def _warn_of_micro_batches(probe: TaskProbe) -> None:
         )
 
 
-def _bytes_in(values: Nested) -> tuple[bytes, ...]:
-    tensors = (one for one in leaves(values) if isinstance(one, torch.Tensor))
-    return tuple(view_of(one.to_dense()).tobytes() for one in tensors)
-
-
-def _warn_of_random_collate(probe: TaskProbe) -> None:
-    """Warn if the ``collate`` of the trainings changes the examples of evaluations at random."""
+def _warn_of_random_evaluations(probe: TaskProbe) -> None:
+    """Warn if the transforms or the ``collate`` of trainings change evaluations at random."""
     task = probe.objective.task
-    if not has_collate(task) or loading_of(task).test_collate:
-        return
+    if probe.batches.part == "test" and stay_random(task):
+        log.warning(
+            "the random transforms of dataset() also change the validation examples. Pass your "
+            "own as validation=, or move the transforms into augment."
+        )
     made = set()
-    for seed in range(_COMPARED // 2):
+    is_shared = has_collate(task) and not loading_of(task).test_collate
+    for seed in range(_COMPARED // 2 * is_shared):
         with temporary_seed(seed):
-            made.add(hash(_bytes_in(probe.batches.take(probe.indices, seeds_items=True)[:2])))
+            made.add(hash(bytes_in(probe.batches.take(probe.indices, seeds_items=True)[:2])))
     if len(made) > 1:
         log.warning(
             "collate changes the test examples at random, as MixUp does. Give evaluations their "
@@ -231,7 +227,7 @@ def _is_repeatable(trainer: TorchTrainer, probe: TaskProbe, passes: list[Indices
         with temporary_seed(probe.seed):
             drawn = passes[-1].tobytes()
             batches = probe.batches.of(indices, len(probe.indices))
-            return drawn, [_bytes_in(trainer.task.augment(batch.x)) for _, batch in batches]
+            return drawn, [bytes_in(trainer.task.augment(batch.x)) for _, batch in batches]
 
     repeats = inputs() == inputs()
     if not repeats:
@@ -282,7 +278,7 @@ def _try_batch(trainer: TorchTrainer, probe: TaskProbe) -> tuple[dict[str, float
     """Try one batch. Returns the names of its metrics, as keys, and its outputs."""
     part, size = probe.batches.part, len(probe.indices)
     probe.reset(probe.training)
-    attributes = {path: vars(layer).copy() for path, layer in trainer.model.named_modules()}
+    unsent = trainer.weights.unsent()
     with temporary_seed(probe.seed), torch.set_grad_enabled(probe.training):
         batch = _trial_batch(probe)
         outputs = None
@@ -312,25 +308,16 @@ def _try_batch(trainer: TorchTrainer, probe: TaskProbe) -> tuple[dict[str, float
                 f"{_describe_leaves(batch.x, 'x')} and {_describe_leaves(batch.y, 'y')}: "
                 f"{line}.{advice(probe.objective, batch, outputs)}"
             ) from error
-        if probe.training:
-            if not result.loss.requires_grad:
-                raise UserError(
-                    "the loss does not depend on a trainable weight. Do not call detach(), item() "
-                    "or argmax() between the model and the loss."
-                )
+        if probe.training and result.loss.requires_grad:
             note_training(trainer.weights.parameters)
             try:
                 result.loss.backward()
             except RuntimeError as error:
                 _explain_dtypes(probe, batch, error)
                 raise
-            if all(parameter.grad is None for parameter in trainer.model.parameters()):
-                raise UserError(
-                    "the loss comes from another model than the one that clients train. In step(), "
-                    "call the argument model. If you have replaced forward(), give torch_task a "
-                    "function that makes the model."
-                )
-    _check_unchanged(trainer.weights, attributes)
+    if probe.training:
+        check_unsent(probe, trainer.weights, unsent)
+        check_gradient(probe, trainer.weights, result)
     meter = MetricMeter(probe.objective, {})
     meter.add(size, result)
     return dict.fromkeys(meter.means, 0.0), result.outputs
@@ -357,25 +344,6 @@ def _explain_dtypes(probe: TaskProbe, batch: TorchBatch, error: Exception) -> No
             f"{_describe_leaves(batch.x, 'x')} and {_describe_leaves(given_targets(batch), 'y')}, "
             "as from a DataLoader. Convert the dtypes, as in x.float() and y.long()."
         ) from error
-
-
-def _check_unchanged(weights: ModuleWeights, before: dict[str, dict[str, object]]) -> None:
-    """Raises: UserError if a layer has initialised itself from a batch, and noted this in a flag.
-
-    before: the attributes that each layer had before the batch.
-    """
-    layers = dict(weights.model.named_modules())
-    parameters = dict(weights.model.named_parameters())
-    for name, key in [*weights.keys.items()][: len(weights.parameters)]:  # the trainable ones
-        path = key.rpartition(".")[0]
-        for flag, value in vars(layers[path]).items():
-            is_set = isinstance(value, int) and value != before[path].get(flag)
-            if is_set and not np.array_equal(view_of(parameters[key]), weights.first[name]):
-                raise UserError(
-                    f"the model's first batch sets {key} and the attribute {flag}. Clients do not "
-                    f"send attributes, so each would set {key} again. Keep {flag} in a buffer, "
-                    "with register_buffer."
-                )
 
 
 def _describe_leaves(values: object, name: str) -> str:

@@ -20,7 +20,7 @@ from fluffle.worker.engines.torch.contract.probe import ROUNDING, TaskProbe
 from fluffle.worker.engines.torch.data.batches import given_targets
 from fluffle.worker.engines.torch.step.forward_and_loss import LossInputs, TaskContract
 from fluffle.worker.engines.torch.tensors import describe_value
-from fluffle.worker.tasks.torch.task import Measure, TorchTask
+from fluffle.worker.tasks.torch.task import Measure, TorchInternals
 
 
 @dataclass
@@ -56,7 +56,8 @@ class _Checked:
             )
 
 
-_checked: WeakKeyDictionary[TorchTask, _Checked] = WeakKeyDictionary()
+#: By what all copies of a task share.
+_checked: WeakKeyDictionary[TorchInternals, _Checked] = WeakKeyDictionary()
 
 
 def resolve_task(probe: TaskProbe) -> TaskContract:
@@ -67,7 +68,7 @@ def resolve_task(probe: TaskProbe) -> TaskContract:
     task, stated = probe.objective.task, probe.objective.resolved
     if has_files(task._fluffle.columns):  # so many trials with whole scans would take too long
         return stated
-    checked = _checked.setdefault(task, _Checked())
+    checked = _checked.setdefault(task._fluffle, _Checked())
     key = probe.batches.part, probe.training, probe.size
     if key not in checked.resolved:
         stated = replace(stated, check_arguments=checked.check_arguments)

@@ -17,6 +17,7 @@ from fluffle.base.global_random import temporary_seed
 from fluffle.base.sizes import MIB
 from fluffle.schemas import UserError
 from fluffle.worker.data.nested_arrays import count_examples, leaves, map_structure
+from fluffle.worker.engines.torch.data.held_out import held_out_items
 from fluffle.worker.engines.torch.device.transfers import copy_to_device
 from fluffle.worker.engines.torch.monai_support import reseed
 from fluffle.worker.engines.torch.tensors import tensor_of
@@ -106,7 +107,8 @@ class TorchBatches:
         if not own:
             refuse_nested(self.source.items, f"{part}()")
         self.collate = own or partial(TorchTask.collate, task)
-        self.items = self.source.items if own else with_tensors(self.source.items)
+        items = held_out_items(task) if part == "dataset" and not training else self.source.items
+        self.items = items if own else with_tensors(items)
         if own and self.source.is_of_tensors:
             self.items = TensorDataset(tensor_of(self._x), tensor_of(self._y))
         arrays = [*leaves(self._x), *leaves(self._y)]

@@ -261,6 +261,32 @@ class ModuleWeights:
         for place, value in zip(self._unsent, self._unsent_values, strict=True):
             place.put(value.clone())
 
+    def unsent(self) -> dict[str, Any]:
+        """Returns copies of the flags, counters and tensors that are not in the ``state_dict``."""
+        return {
+            key: one if isinstance(one, int) else one.detach().clone()
+            for key, one in self._beside_state()
+        }
+
+    def changed_since(self, values: dict[str, Any]) -> dict[str, Any]:
+        """Returns those that differ from an earlier result of ``unsent``."""
+        return {key: one for key, one in self._beside_state() if not _is_same(one, values.get(key))}
+
+    def restore_unsent(self, values: dict[str, Any]) -> None:
+        """Like ``forget_batches``, but also undoes changes in place. values: from ``unsent``."""
+        self.forget_batches()
+        for key, one in self._beside_state():
+            if torch.is_tensor(one) and not one.requires_grad and not one.equal(values[key]):
+                one.copy_(values[key])
+
+    def _beside_state(self) -> Iterator[tuple[str, Any]]:
+        for path, layer in self.model.named_modules():
+            for name, one in chain(vars(layer).items(), layer.named_buffers(recurse=False)):
+                key = f"{path}.{name}".removeprefix(".")
+                is_dense = torch.is_tensor(one) and one.layout == torch.strided
+                if key not in self.names and (is_dense or isinstance(one, int)):
+                    yield key, one
+
     def prepare(self, whole: Tensors, training: bool) -> None:
         """Load these weights for a training or for evaluations."""
         self.load(whole)
@@ -294,6 +320,12 @@ class ModuleWeights:
                 parameter.requires_grad_(True)
             for place, value in zip(buffers, values, strict=True):
                 place.tensor.copy_(value)
+
+
+def _is_same(one: Any, other: Any) -> bool:
+    if torch.is_tensor(one) != torch.is_tensor(other):
+        return False
+    return bool(one.equal(other) if torch.is_tensor(one) else one == other)
 
 
 def _checksums(model: nn.Module, keys: list[str]) -> dict[str, int]:

@@ -22,6 +22,7 @@ from fluffle.worker.engines.torch.data.batches import (
 )
 from fluffle.worker.engines.torch.step.metric_kinds import Metrics
 from fluffle.worker.engines.torch.step.predictions import IGNORED, THRESHOLDS, Mean, are_few_classes
+from fluffle.worker.tasks.torch.copies import layers_and_weights
 from fluffle.worker.tasks.torch.task import (
     BatchWeight,
     Measure,
@@ -119,7 +120,7 @@ class Objective:
         self.task = task
         self.model = model
         self.device = device
-        self._loss = loss = _loss_of(task, device)
+        self._loss = loss = _loss_of(task, model, device)
         self._kind: Any = _CLASS_OF.get(loss) if inspect.isfunction(loss) else type(loss)
         #: Whether the task's ``step`` or the model's ``training_step`` computes the loss.
         self.has_step = has_step(task) or uses_training_step(task, model)
@@ -270,6 +271,11 @@ class Objective:
         if not isinstance(loss, torch.Tensor):
             source = "step()" if self.has_step else "the loss"
             raise UserError(f"{source} returned a {type(loss).__name__}. Return a tensor.")
+        if self.has_step and loss.shape not in ((), (1,)):
+            raise UserError(
+                f"the step returned a tensor of the shape {[*loss.shape]} in place of its loss, "
+                "which is one number. Return the mean loss first, as in (loss, outputs)."
+            )
         return loss if loss.ndim == 0 else loss.mean()
 
     def loss_inputs(self, result: StepResult) -> tuple[LossInputs, LossInputs]:
@@ -389,7 +395,7 @@ def call_model(model: nn.Module, x: Nested) -> Nested:
     return model(*x) if isinstance(x, list | tuple) else model(x)
 
 
-def _loss_of(task: TorchTask, device: torch.device) -> Measure:
+def _loss_of(task: TorchTask, model: nn.Module, device: torch.device) -> Measure:
     loss: Any = task.loss
     if loss is None:
         ignored = loading_of(task).ignore_index
@@ -401,12 +407,7 @@ def _loss_of(task: TorchTask, device: torch.device) -> Measure:
     if isinstance(loss, partial) and not loss.args and loss.func in _OF_CLASSES:
         loss = _CLASS_OF[loss.func](**loss.keywords)  # the class shows its weights and reduction
     if isinstance(loss, nn.Module):
-        if any(parameter.requires_grad for parameter in loss.parameters()):
-            raise UserError(
-                "the loss has weights, which clients would not train. Make the loss a part of the "
-                "model, and call it in step()."
-            )
-        loss = copy.deepcopy(loss).to(device)
+        loss = copy.deepcopy(loss, layers_and_weights(model)).to(device)
     measure: Measure = loss
     return measure
 
