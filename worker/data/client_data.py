@@ -45,6 +45,7 @@ from fluffle.worker.data.groups import (
     qualify_groups,
     shared_group_warnings,
 )
+from fluffle.worker.data.growing_rows import growing_rows
 from fluffle.worker.data.nested_arrays import Examples
 from fluffle.worker.data.pairing import warn_about_row_order
 from fluffle.worker.data.reader_log import announce
@@ -386,20 +387,29 @@ class ClientData:
             return self._divided(sides, groups, times, self.division._replace(line=line))
         distinct = self._distinct(groups)
         held_out = split.chosen(self.y, owners, distinct, times)
+        growing = growing_rows() if groups is None else None
+        # Rows that come later are held out by lot.
+        by_time = times is not None and not (growing and growing.sides)
+        if growing:
+            split = replace(split, used_seeds=self.division.seeds)
+            is_as_read = self._description.gives(self.x)
+            held_out = growing.held_out(self.x, self.y, split, held_out, is_as_read)
         sides = of_run.sides(held_out, owners, self.clients)
         used = sides[0] | sides[1]
         unread = printable(", ".join(self.unread), 100)
-        division = split.division(sides[1][used], _at(distinct, used), times is not None, unread)
+        division = split.division(sides[1][used], _at(distinct, used), by_time, unread)
         facts = [division.line]
         if lost := len(np.setdiff1d(owners, owners[~held_out])):
             facts.append(f"{lost:,} of the clients have only test examples")
         doubts += self._doubts_about_groups(groups, stable)
-        if of_run.assessed is None and (groups is not None or times is not None):
+        if of_run.assessed is None and (groups is not None or by_time):
             doubts += split.share_warnings(
                 held_out[used], owners[used], self.clients, _at(distinct, used)
             )
         doubts = [doubt for doubt in doubts if doubt not in self._doubts_of_reader]
         division = division._replace(line="; ".join(facts + doubts), doubts=tuple(doubts))
+        if growing:
+            division = division._replace(seeds=(*self.division.seeds, seed))
         if groups is None or not stable or self.division.depends_on_others:
             division = division._replace(depends_on_others=True)
             current_readings().dependent_splits.add(int(sides[0].sum()))

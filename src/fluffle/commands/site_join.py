@@ -20,6 +20,7 @@ from fluffle.broker.errors import CertificateRefused, ProxyRefused
 from fluffle.broker.rabbitmq.amqp.connection import refused_backoff
 from fluffle.broker.rabbitmq.broker import RabbitMQBroker
 from fluffle.broker.rabbitmq.worker_port import RabbitMQWorkerPort
+from fluffle.broker.topology import Topology
 from fluffle.commands.service import connect, exit_on_sigterm, metrics_endpoint, serve
 from fluffle.monitor.prometheus import WorkerMetrics
 from fluffle.monitor.transfer_bar import transfer_bar
@@ -28,6 +29,7 @@ from fluffle.schemas import Experiment, UserError
 from fluffle.site.gate.gate import Gate
 from fluffle.site.page.activity_file import Activity, publish_activity
 from fluffle.site.policy.rules import OpenPolicy, SitePolicy
+from fluffle.site.service.current_model import CURRENT
 from fluffle.site.service.model_store import MODELS
 from fluffle.site.service.service import SiteService
 from fluffle.site.setup.folder import SECRET
@@ -124,6 +126,7 @@ def run_site(
             stay=site.stay,
             states=ClientStates(site.state, memory_bytes=0),
             models_folder=records / MODELS if records else site.state / MODELS / site.client,
+            current=records / CURRENT if records else site.state / CURRENT / _own_name(site),
             studies=StudyStore(site.folder, records) if site.folder else None,
             secret=_secret(site),
             on_model=metrics.on_model,
@@ -142,6 +145,12 @@ def run_site(
             stop_from_thread(service.stop),
         ):
             serve(service, gate.close, site.parent, on_stop)
+
+
+def _own_name(site: SiteOptions) -> str:
+    """One machine may have the same name in several federations."""
+    is_default = site.federation == Topology().federation
+    return site.client if is_default else f"{site.client}@{site.federation}"
 
 
 def _try_out(site: SiteOptions, own: TaskSource) -> None:

@@ -1,0 +1,142 @@
+"""A running site follows the files of its own task."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.integration.processes import wait_until
+from tests.site.growing_site import HEADER, TASK, Shop, lines, shop
+from tests.site.training_process.harness import Lab, lab, need_sandbox, task_with
+
+__all__ = ["lab", "shop"]
+pytestmark = pytest.mark.slow
+
+
+def kept(before: dict[int, int], after: dict[int, int], rows: range) -> dict[int, int]:
+    """Checks that the site has these rows, on their old sides. Returns all sides so far."""
+    assert sorted(after) == [*rows]
+    assert after | before == before | after
+    return before | after
+
+
+@pytest.mark.parametrize("sandbox", [False, pytest.param(True, marks=pytest.mark.nightly)])
+def test_rows_keep_their_sides_however_the_file_changes(shop: Shop, sandbox: bool) -> None:
+    if sandbox:
+        need_sandbox()
+    shop.start(code={"sandbox": sandbox})
+    sides = shop.sides()
+    assert [*sides.values()].count(2) == 50
+
+    shop.append(lines(range(200, 301))[:-5])  # the last target is cut
+    first = shop.news().data_edition
+    sides = kept(sides, shop.sides(), range(300))
+
+    new = shop.data.with_name("new.csv")
+    new.write_text(HEADER + lines(range(400, 99, -1)))
+    new.replace(shop.data)
+    assert shop.news().data_edition > first
+    sides = kept(sides, shop.sides(), range(100, 401))
+
+    shop.stop()
+    shop.data.write_text(HEADER + lines(range(50, 500)))
+    shop.start(code={"sandbox": sandbox})
+    kept(sides, shop.sides(), range(50, 500))
+    # No result was withheld for an overlap, and each names its rows.
+    editions = [one.data_edition or 0 for one in shop.evaluations]
+    assert editions == sorted({*editions})
+    assert (len(editions), editions[1]) == (4, first)
+
+
+def test_a_broken_file_or_a_new_category_gets_one_line(
+    shop: Shop, caplog: pytest.LogCaptureFixture
+) -> None:
+    folder = shop.folder / "days"
+    folder.mkdir()
+    shop.data.rename(folder / "1.csv")
+    shop.data = folder
+    shop.start()
+    sides = shop.sides()
+    (folder / "2.csv").write_text(HEADER + "a,200,1,2,3,4\n" + lines(range(201, 210)))
+    wait_until(lambda: "keeps its earlier rows" in caplog.text)
+    assert shop.sides() == sides
+    for day in (2, 3):
+        (folder / f"{day}.csv").write_text(
+            HEADER + lines(range(day * 100, day * 100 + 100), 2, "c")
+        )
+        shop.news()
+    kept(sides, shop.sides(), range(400))
+    assert caplog.text.count("keeps its earlier rows") == 1
+    assert caplog.text.count("is none of the categories") == 1
+
+
+def test_a_reader_of_the_task_gets_no_half_row(
+    shop: Shop, caplog: pytest.LogCaptureFixture
+) -> None:
+    own = """
+        table = np.loadtxt(self.data_dir, delimiter=",", skiprows=1, usecols=(1, 2, 3))
+        return fl.ClientData(table[:, :2], table[:, 2])
+        kinds ="""
+    shop.task.write_text(TASK.replace("\n        kinds =", own))
+    shop.start()
+    sides = shop.sides()
+    text = lines(range(200, 300))
+    shop.append(text[:-5])
+    wait_until(lambda: "has no line break yet" in caplog.text)
+    shop.append(text[-5:])
+    shop.news()
+    kept(sides, shop.sides(), range(300))
+
+
+def test_a_site_that_has_no_sides_yet_keeps_those_of_its_run(shop: Shop) -> None:
+    shop.start(follows=False)  # it stores what release 0.9.0 has stored
+    sides = shop.sides()
+    shop.stop()
+    shop.data.write_text(HEADER + lines(range(7, 300)))
+    shop.start()
+    kept(sides, shop.sides(), range(7, 300))
+    assert len(shop.evaluations) == 2
+
+
+@pytest.mark.nightly
+def test_a_site_that_has_answered_before_its_restart_tells_of_new_rows(shop: Shop) -> None:
+    shop.start()
+    shop.answer()
+    shop.stop()
+    shop.append(lines(range(200, 300)))
+    shop.start()
+    shop.publish(2.01, answered="1")
+    assert shop.news().data_edition
+    assert shop.in_use() == (2, 2.01)
+
+
+@pytest.mark.nightly
+def test_a_site_with_too_few_rows_takes_part_when_it_has_enough(shop: Shop) -> None:
+    shop.start(statistics={"min_count": 200})
+    shop.publish(2)
+    shop.receive(lambda one: getattr(one, "kind", "") == "unable")
+    shop.leader.ack([shop.leader.receive(60)])  # its report of the failed turn
+    shop.append(lines(range(200, 400)))
+    assert shop.receive(lambda one: one.type == "client-update").examples > 200
+
+
+def test_a_study_keeps_its_rows_and_has_no_current_model(lab: Lab) -> None:
+    rows = lab.data / "rows"
+    rows.write_text("1\n")
+    body = 'metrics["rows"] = vars(self).setdefault("n", (self.data_dir / "rows").stat().st_size)'
+    lab.approve(task_with(body))
+    lab.start()
+    assert lab.answer(1).metrics == {"rows": 2}
+    rows.write_text("1\n2\n")
+    update = lab.answer(2)
+    assert (update.metrics, update.optional_facts()) == ({"rows": 2}, {})
+    assert not (lab.folder / "current").exists()
+
+
+def test_a_privacy_budget_keeps_its_rows(shop: Shop) -> None:
+    shop.tables = {"update": [{"kind": "clip", "norm": 1.0}, {"kind": "noise", "std": 100.0}]}
+    shop.start(privacy={"epsilon": 10.0}, steps={"clip_norm": 1.0, "noise_std": 100.0})
+    assert shop.answer().examples == 150
+    shop.append(lines(range(200, 300)))
+    update = shop.answer()
+    assert (update.examples, update.optional_facts()) == (150, {})
+    assert shop.evaluations[-1].version_in_use is None
