@@ -31,6 +31,7 @@ from fluffle.aggregator.replication.replica import Replica
 from fluffle.aggregator.run_context import RunContext
 from fluffle.aggregator.selections.registry import make_selection
 from fluffle.aggregator.strategies.base import default_algorithm
+from fluffle.aggregator.strategies.methods.balanced.earlier import retired_formula, state_after
 from fluffle.aggregator.strategies.registry import find_user_strategy, make_strategy, with_privacy
 from fluffle.base.logs import warn
 from fluffle.broker import AggregatorPort, Closed, Envelope, LeadershipLost
@@ -347,6 +348,14 @@ class AggregatorService:
         self._port.purge_assignments()
         meta = ledger.meta
         strategy = make_strategy(experiment, self._run.code, is_legacy_record(meta), self._disk())
+        if checkpoint.state is not None and (formula := retired_formula(ledger.experiment)):
+            ledger.leave_formula(state_after(checkpoint.state, strategy))
+            checkpoint = ledger.load()
+            _log.info(
+                f"This run began with formula {formula} of balanced. From version "
+                f"{checkpoint.version + 1} on, it has today's rule, in which a whole round makes "
+                "one version."
+            )
         if (own := find_user_strategy(strategy)) is not None:
             own.tell_use()
         if attribute := meta.get("unsaved_attribute"):

@@ -37,15 +37,18 @@ def upgrade_tables(document: Mapping[str, Any]) -> Mapping[str, Any]:
     if not isinstance(table, Mapping):
         return document
     strategy = table.get("strategy")
+    mode = (document.get("participation") or {}).get("mode")
     if strategy == "balanced":
         table = {key: value for key, value in table.items() if key != "running_statistics"}
-        return {**document, "aggregation": {"formula": 1, **table}}
+        if mode == "cohort":  # FedAvg in all formulas
+            table.pop("formula", None)
+        first = {} if mode == "cohort" else {"formula": 1}
+        return {**document, "aggregation": first | table}
     if strategy == "paced":
         return {**document, "aggregation": {"formula": 1, **table}}
     if _OF_FIRST not in table:
         return document
     rules: dict[str, Any] = {}
-    mode = (document.get("participation") or {}).get("mode")
     if strategy == "fedavg" and mode == "concurrent":
         rules["averages"] = "weights"
     if strategy in ("median", "trimmed-mean"):

@@ -28,6 +28,7 @@ from fluffle.schemas.table_base import (
 from fluffle.schemas.tables.aggregation import (
     DEADLINE_S,
     DEFAULT,
+    FORMULA,
     ROBUST,
     Aggregation,
     CustomParameters,
@@ -212,7 +213,8 @@ class Settings(Table):
             wanted = self.sampled * self.participation.over_selection
             return min(self.task.clients, math.ceil(wanted - 1e-9))
         most = self.task.clients
-        if self.has_grace and most:  # the clients of a round then pause together
+        is_retired = getattr(self.aggregation, "formula", None) != FORMULA
+        if self.has_grace and most and not is_retired:  # the clients of a round pause together
             most = max(1, most // separation_of(self.participation))
         return min(self.participation.concurrency or most, most)
 

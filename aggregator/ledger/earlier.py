@@ -12,6 +12,11 @@ from fluffle.aggregator.ledger.orphan_files import RECORDED
 from fluffle.aggregator.ledger.reader import LEDGER, LedgerReader
 from fluffle.aggregator.strategies.extras import is_built_in
 from fluffle.aggregator.strategies.methods.balanced.cache_space import CACHE_MB
+from fluffle.aggregator.strategies.methods.balanced.earlier import (
+    retired_formula,
+    with_formula,
+    without_retired,
+)
 from fluffle.aggregator.strategies.methods.balanced.strategy import BalancedParameters
 from fluffle.aggregator.strategies.methods.paced import PacedParameters
 from fluffle.plugins.code_files import hashes_of
@@ -23,16 +28,21 @@ from fluffle.schemas.metadata.provenance import (
     DataDescription,
     ProvenanceStage,
 )
-from fluffle.schemas.tables.aggregation import DEADLINE_S, AggregationTable, strategy_table
+from fluffle.schemas.tables.aggregation import DEADLINE_S, FORMULA, AggregationTable, own_keys
 from fluffle.schemas.tables.device_tables import is_path
+from fluffle.schemas.tables.dp_sgd import DpSgdTable
 
 _log = logging.getLogger(__name__)
 
 #: Keys of [aggregation] that ``fluffle.schemas.earlier`` adds to the stored experiments of earlier
 #: releases.
 _RULES = ("averages", "byzantine_updates")
-#: The default strategies before 0.3.0, and of 0.3.0.
+#: Up to 0.9.0, some runs that named no strategy got one of these.
 _EARLIER_DEFAULTS = ("fedbuff", "paced")
+#: The keys of ``meta`` for a run that has left a retired formula: this formula, and the first
+#: version of today's.
+FIRST_FORMULA = "first_formula"
+FORMULA_SINCE = "formula_since"
 
 
 def aggregation_as_begun(
@@ -44,13 +54,15 @@ def aggregation_as_begun(
     if table.deadline_s is None and before.deadline_s == DEADLINE_S:
         table = table.model_copy(update={"deadline_s": DEADLINE_S})
     if before.strategy in _EARLIER_DEFAULTS and "strategy" not in table.model_fields_set:
-        earlier = strategy_table(before.strategy)
-        keys = table.model_dump(exclude_unset=True, include=set(earlier.model_fields))
-        table = earlier.model_validate({**keys, "strategy": before.strategy})
-        return _with_formula_of(before, table)
+        # The experiment has lost the keys that today's default lacks.
+        lost = {*own_keys(type(before))} - {"server_learning_rate"}
+        given = table.model_dump(exclude_unset=True, include={*type(before).model_fields})
+        keys = given | before.model_dump(include={"strategy", *lost})
+        return type(before).model_validate(keys)
     if before.strategy != table.strategy:
         return table
-    table = _with_formula_of(before, table)
+    if isinstance(before, PacedParameters) and "formula" not in table.model_fields_set:
+        table = table.model_copy(update={"formula": before.formula})
     had_default_limit = isinstance(before, BalancedParameters) and before.max_cache_mb == CACHE_MB
     if had_default_limit and "max_cache_mb" not in table.model_fields_set:
         table = table.model_copy(update={"max_cache_mb": CACHE_MB})  # as until 0.5.0
@@ -63,11 +75,33 @@ def aggregation_as_begun(
     return _as_built_in_earlier(table, stored) if is_earlier else table
 
 
-def _with_formula_of(before: AggregationTable, table: AggregationTable) -> AggregationTable:
-    """Returns the table with the formula of an earlier table of the same strategy."""
-    if isinstance(before, PacedParameters) and "formula" not in table.model_fields_set:
-        return table.model_copy(update={"formula": before.formula})
-    return table
+def dp_sgd_as_begun(experiment: Experiment, stored: Experiment) -> DpSgdTable | None:
+    """Returns the experiment's ``[dp_sgd]``, with the default of ``trainings`` that the retired
+    formulas had, if the noise of ``stored`` was chosen for it.
+    """
+    earlier = with_formula(experiment, FORMULA - 1).planned_dp_sgd
+    is_kept = stored.has_rounds and earlier == without_retired(stored).dp_sgd
+    return earlier if is_kept else experiment.dp_sgd
+
+
+def formula_label(experiment: Experiment, meta: Mapping[str, str]) -> str:
+    """Returns the formulas that have made a run's versions; "" if its strategy has only one."""
+    formula = str(getattr(experiment.aggregation, "formula", ""))
+    if FORMULA_SINCE not in meta:
+        return formula
+    return f"{meta[FIRST_FORMULA]}, and {formula} from version {meta[FORMULA_SINCE]}"
+
+
+def refuse_retired_formula(ledger: LedgerReader, experiment: Experiment) -> None:
+    """Raises: UserError if a replay would need a formula that this release no longer has."""
+    since = ledger.meta.get(FORMULA_SINCE)
+    if formula := retired_formula(experiment) or ledger.meta.get(FIRST_FORMULA):
+        versions = f"versions before version {since}" if since else "versions"
+        raise UserError(
+            f"the {versions} in {ledger.folder} cannot be recomputed: an earlier release made them "
+            f"with formula {formula} of balanced, which this release no longer has. To check only "
+            "the run's record, run fluffle verify without --replay"
+        )
 
 
 def _as_built_in_earlier(table: AggregationTable, stored: Experiment) -> AggregationTable:

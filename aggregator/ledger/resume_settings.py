@@ -10,7 +10,12 @@ from __future__ import annotations
 
 import logging
 
-from fluffle.aggregator.ledger.earlier import aggregation_as_begun, log_device_paths
+from fluffle.aggregator.ledger.earlier import (
+    aggregation_as_begun,
+    dp_sgd_as_begun,
+    log_device_paths,
+)
+from fluffle.aggregator.strategies.methods.balanced.earlier import without_retired
 from fluffle.schemas import Experiment
 from fluffle.schemas.table_base import MayChange
 from fluffle.schemas.tables.columns import without_scales
@@ -36,7 +41,7 @@ def difference_of(began: Experiment, given: Experiment) -> str | None:
     """
     stored, wanted = (
         one.model_copy(update={"dp_sgd": one.planned_dp_sgd}).model_dump(mode="json")
-        for one in (began, given)
+        for one in map(without_retired, (began, given))
     )
     for name in wanted:
         before = stored.get(name) or {}
@@ -81,8 +86,8 @@ def with_original_defaults(
             _log.info("this run still scales its columns as at its start")
         task = task.with_columns(began_with)
     table = aggregation_as_begun(experiment, stored, is_earlier)
-    for key, given in experiment.aggregation:
-        if (value := getattr(table, key, given)) != given:
+    for key, value in table:
+        if value != getattr(experiment.aggregation, key, type(table).model_fields[key].default):
             kept = "deltas" if value is None else value  # only ``averages`` can return to None
             _log.info(
                 f"this run still uses aggregation.{key} = {kept!r}, the value with which it began"
@@ -91,7 +96,16 @@ def with_original_defaults(
     if training != experiment.training:
         _log.info(f"this run still uses {training.optimizer} at the rate {training.rate}")
     log_device_paths(experiment, stored)
-    return experiment.model_copy(update={"task": task, "aggregation": table, "training": training})
+    experiment = experiment.model_copy(
+        update={"task": task, "aggregation": table, "training": training}
+    )
+    private = dp_sgd_as_begun(experiment, stored)
+    if private and private.trainings and private != experiment.planned_dp_sgd:
+        _log.info(
+            f"this run still uses dp_sgd.trainings = {private.trainings}, for which its noise was "
+            "chosen"
+        )
+    return experiment.model_copy(update={"dp_sgd": private})
 
 
 def training_as_begun(experiment: Experiment, stored: Experiment) -> TrainingTable:

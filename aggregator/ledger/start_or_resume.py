@@ -15,6 +15,11 @@ from fluffle.aggregator.ledger.provenance import check_unchanged
 from fluffle.aggregator.ledger.resume_settings import difference_of, with_original_defaults
 from fluffle.aggregator.ledger.weights_store import StaleLeader
 from fluffle.aggregator.run_context import RunContext
+from fluffle.aggregator.strategies.methods.balanced.earlier import (
+    retired_formula,
+    with_formula,
+    without_retired,
+)
 from fluffle.base.command_lines import another_folder
 from fluffle.schemas import Experiment, UserError
 from fluffle.schemas.earlier import BEGUN, is_legacy_record
@@ -28,6 +33,7 @@ class RunEntry(Database):
 
     def as_begun(self, experiment: Experiment) -> Experiment:
         """Returns the experiment with the defaults that applied when this ledger's run began."""
+        experiment = without_retired(experiment)
         stored = self._stored_experiment()
         if stored is None:
             return experiment
@@ -70,6 +76,8 @@ class RunEntry(Database):
                 self._check_same(stored, experiment, clock)
                 refuse_newer(self.folder, self.latest_version(), int(self.meta["epoch"]))
                 self._note_departures(set(stored.residents) - set(experiment.residents))
+                if self.latest_version() >= 0:  # it keeps its formula until ``leave_formula``
+                    experiment = with_formula(experiment, retired_formula(stored))
             self._set(experiment=experiment.model_dump_json(exclude_none=True))
             if stored is None:
                 self._set(clock=clock, run_id=run_id, run_started=run_started, epoch=0)

@@ -25,6 +25,7 @@ from fluffle.aggregator.coordinator.effects import (
 )
 from fluffle.aggregator.ledger.change_capture import Replicator
 from fluffle.aggregator.ledger.client_states import StateKey, delete_other_states, insert_states
+from fluffle.aggregator.ledger.earlier import FIRST_FORMULA, FORMULA_SINCE
 from fluffle.aggregator.ledger.facts.totals import Traffic
 from fluffle.aggregator.ledger.machine_records import Faults, Stay, write_workers
 from fluffle.aggregator.ledger.pruning import prune
@@ -49,8 +50,9 @@ from fluffle.aggregator.ledger.weights_retention import (
     without_announcement,
 )
 from fluffle.aggregator.ledger.weights_store import WeightsStore, start_hashing
-from fluffle.aggregator.strategies.base import model_of
+from fluffle.aggregator.strategies.base import State, model_of
 from fluffle.aggregator.strategies.extras import is_built_in
+from fluffle.aggregator.strategies.methods.balanced.earlier import retired_formula, without_retired
 from fluffle.base.checkpoint_fields import saved_fields
 from fluffle.schemas import Assignment, ClientFailed, Evaluation, Tensors, encode, tensors_sha256
 from fluffle.schemas.codec import Buffer
@@ -243,6 +245,27 @@ class Ledger(RunEntry):
             self._set(turn=saved.turn, elapsed_s=elapsed_s, buffer_file=file)
         for superseded in sorted(before - self._buffer_files()):
             self.store.discard(superseded)
+
+    def leave_formula(self, state: State) -> None:
+        """Record that today's formula makes all further versions, from this state of the newest
+        one. The next version deletes the files of the retired state.
+        """
+        version, stored = self.latest_version(), self.experiment
+        kept = {k: a for k, a in state.items() if not k.startswith("buffer/")}
+        sums = {k: a for k, a in state.items() if k not in kept and not has_own_file(k, a)}
+        file = self.store.write("model", version, self.epoch, kept)
+        buffer_file = self.store.write("buffer", version, self.epoch, sums) if sums else ""
+        self._cache.remember({})
+        entries = self._cache.write_new(state, version, self.epoch)
+        with self._transaction():
+            self._db.execute("UPDATE versions SET file = ? WHERE version = ?", (file, version))
+            if (best := json.loads(self.meta.get("best", "[]")))[:1] == [version]:
+                self._set(best=json.dumps([version, file, best[2]]))
+            self._db.execute("DELETE FROM cache")
+            self._add_entries(entries)
+            self._set(**{FIRST_FORMULA: retired_formula(stored), FORMULA_SINCE: version + 1})
+            text = without_retired(stored).model_dump_json(exclude_none=True)
+            self._set(experiment=text, buffer_file=buffer_file)
 
     def record_rejection(
         self,

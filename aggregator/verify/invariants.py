@@ -11,6 +11,7 @@ import math
 from collections.abc import Callable, Iterator
 
 from fluffle.aggregator.coordinator.admission import has_expected_id
+from fluffle.aggregator.ledger.earlier import FORMULA_SINCE
 from fluffle.aggregator.ledger.provenance import is_led_by_app
 from fluffle.aggregator.ledger.reader import LEDGER, LedgerReader
 from fluffle.aggregator.ledger.wal_check import examine_log
@@ -54,6 +55,7 @@ def versions_are_contiguous(ledger: LedgerReader, experiment: Experiment) -> Ite
     rows = ledger.query("SELECT version, epoch, file FROM versions ORDER BY version")
     epoch = 0
     until = ledger.pruned.until
+    since = int(ledger.meta.get(FORMULA_SINCE, 0))
     expected = 0
     for version, its_epoch, file in rows:
         if version != expected and not 0 < expected < version <= until:
@@ -64,7 +66,9 @@ def versions_are_contiguous(ledger: LedgerReader, experiment: Experiment) -> Ite
                 f"version {version} was made in the leader's epoch {its_epoch}, but the version "
                 f"before was made in the later epoch {epoch}"
             )
-        if not file.startswith(f"model-v{version:06d}-e{its_epoch}-"):
+        # A later leader has stored the last version of a retired formula again.
+        writer = "" if version + 1 == since else f"{its_epoch}-"
+        if not file.startswith(f"model-v{version:06d}-e{writer}"):
             yield (
                 f"version {version}, made in the leader's epoch {its_epoch}, has the weights file "
                 f"of another version: {file}"

@@ -23,7 +23,11 @@ from fluffle.aggregator.coordinator.admission import restore_update
 from fluffle.aggregator.coordinator.client_selector import client_order
 from fluffle.aggregator.coordinator.lora_ranks import pad_to_full_rank
 from fluffle.aggregator.disk_space import Disk
-from fluffle.aggregator.ledger.earlier import lost_writes_note, refuse_two_rules
+from fluffle.aggregator.ledger.earlier import (
+    lost_writes_note,
+    refuse_retired_formula,
+    refuse_two_rules,
+)
 from fluffle.aggregator.ledger.experiment_and_environment import numeric_platform
 from fluffle.aggregator.ledger.facts.epsilon import noise_of
 from fluffle.aggregator.ledger.provenance import CODE, changed_file, stages_of
@@ -109,6 +113,7 @@ def replay(ledger: LedgerReader) -> ReplayResult:
             f"{ledger.folder} has no updates to replay. A run stores its updates only if "
             "it starts with aggregation.keep_updates = true"
         )
+    refuse_retired_formula(ledger, experiment)
     refuse_two_rules(ledger, experiment)
     _refuse_two_strategies(ledger, experiment)
     done = ReplayResult()

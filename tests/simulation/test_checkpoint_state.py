@@ -66,7 +66,7 @@ NOT_SAVED = {
     "CohortTurns": """_names_site_states _concurrency _experiment _once_per_buffer _run
         _max_trainings _sampling_key _selector""",
     "Roster": "",
-    "Rounds": "_is_allowed _run _workers",
+    "Rounds": "_is_on _run _stragglers _workers",
     "TurnTimeout": "_most _said",
     # A selection observes the ledger's versions again.
     "Selector": "_absent _admits_all _arrival _clients _duration _seed selection",
@@ -74,7 +74,7 @@ NOT_SAVED = {
         _rejects_long _compares_in_buffer
         _too_long changes _drift""",
     "OutlierDetector": "_table _sends _medians _scales",
-    "StragglerWait": "_allowance _experiment",
+    "StragglerWait": "_allowance _experiment _remembers",
     "EarlyStopping": "_table",
     "Timers": "hold_s _experiment",
     "FailedTrainings": "_tries",

@@ -67,6 +67,7 @@ def run(
     out: Run folder. If this folder contains a run of this experiment, the run is resumed.
     """
     from fluffle.aggregator.run_context import RunContext
+    from fluffle.base.logs import redirect_logs, to_stderr
     from fluffle.config.lookup import load_source
     from fluffle.config.task_defaults import Folders
     from fluffle.monitor.terminal_display import Display, print_summary
@@ -78,6 +79,8 @@ def run(
     from fluffle.runner.placement import Placement
     from fluffle.worker.tasks.registry import data_at
 
+    if json:
+        context.with_resource(redirect_logs(to_stderr))
     forget_changed()
     experiment, code = load_source(file, settings or [], os.environ, Folders(data, out))
     if one_turn is not None:

@@ -185,7 +185,7 @@ def _labels(firsts: Sequence[RunData]) -> list[str]:
                 key = name.rpartition(".")[2]
                 key = name if short[key] > 1 else key
                 words.append(f"{'' if name in _BARE else f'{key} '}{found[name][index]}")
-        if run.variant:
+        if run.variant and run.variant not in words:
             words.append(run.variant)
         labels.append(", ".join(words) or run.experiment.experiment.name)
     if len(set(labels)) < len(labels):  # the runs differ only in a default, or in their length

@@ -18,6 +18,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
+from fluffle.aggregator.ledger.earlier import formula_label
 from fluffle.aggregator.ledger.provenance import CODE, named_classes, stages_of
 from fluffle.aggregator.ledger.view import read_run_meta
 from fluffle.base import logs
@@ -32,6 +33,7 @@ _log = logging.getLogger(__name__)
 
 CODE_HASH = "code_hash"
 DATA_HASH = "data_hash"
+FORMULA = "formula"
 #: Instead of the hash of code that an earlier release did not store.
 _UNKNOWN = "unknown"
 #: The number of digits of a hash in a table.
@@ -39,8 +41,8 @@ _DIGITS = 8
 
 
 def variants_of(runs: Mapping[Path, Experiment], warn: bool = True) -> dict[Path, dict[str, str]]:
-    """Returns each run's values for the columns ``code_hash`` and ``data_hash``. A column exists
-    only if comparable runs differ in it.
+    """Returns each run's values for the columns ``code_hash``, ``data_hash`` and ``formula``. A
+    column exists only if comparable runs differ in it.
     """
     stages = {folder: stages_of(folder, read_run_meta(folder)) for folder in _of_users(runs)}
     groups: dict[str, list[Path]] = {}
@@ -74,6 +76,16 @@ def variants_of(runs: Mapping[Path, Experiment], warn: bool = True) -> dict[Path
                     what,
                     column,
                 )
+    formulas = {folder: formula_label(runs[folder], read_run_meta(folder)) for folder in runs}
+    if len({formulas[folder] for folder in runs if runs[folder].has_rounds}) > 1:
+        for folder in runs:
+            variants[folder][FORMULA] = formulas[folder]
+        if warn:
+            logs.warn(
+                _log,
+                "These runs were made with different rules of balanced, so they are kept apart by "
+                "formula. To compare them, repeat all runs in a new folder.",
+            )
     is_partly_known = _UNKNOWN in code.values() and len({*code.values()}) > 1
     if warn and is_partly_known:
         logs.warn(

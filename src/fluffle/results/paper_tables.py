@@ -14,7 +14,7 @@ from dataclasses import replace
 from fluffle.base.durations import seconds_unit
 from fluffle.base.sizes import bytes_unit
 from fluffle.config.differences import format_value
-from fluffle.results.code_variants import CODE_HASH, DATA_HASH
+from fluffle.results.code_variants import CODE_HASH, DATA_HASH, FORMULA
 from fluffle.results.result_scope import are_comparable, scoped_label
 from fluffle.schemas import UserError
 from fluffle.schemas.messages import VALIDATION
@@ -90,6 +90,9 @@ def choose_columns(
         wanted = [*dict.fromkeys([*deciding, *wanted])]
         wanted += [EPSILON] if EPSILON in available and EPSILON not in (*wanted, *settings) else []
     identifying = [name for name in (NAME, CODE_HASH, DATA_HASH, TRAINED_AS) if name in available]
+    cases = {(row.get(NAME), row.get(FORMULA)) for row in rows}
+    if len(cases) > len(dict(cases)):
+        identifying.append(FORMULA)
     first = [
         *(identifying if NAME in available else settings),
         *(n for n in ("seed", FOLD) if n in available),

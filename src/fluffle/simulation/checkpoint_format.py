@@ -79,7 +79,7 @@ def read_value(
     """
     try:
         document = json.loads(archive.read(_VALUES))
-        reader = _Reader(archive, records, constants, named or {}, folder)
+        reader = _Reader(archive, records, constants, {} if named is None else named, folder)
         for kind, *rest in document["shared"]:
             reader.add_shared(kind, rest)
         return reader.decoded(document["root"])

@@ -1,14 +1,16 @@
-"""Continues from checkpoints of releases before 0.6.0."""
+"""Continues from checkpoints of earlier releases."""
 
 from __future__ import annotations
 
 from typing import Any
 
 from fluffle.aggregator.coordinator.coordinator import Coordinator
+from fluffle.aggregator.strategies.methods.balanced.earlier import state_after
+from fluffle.schemas import GlobalModel
 
 
 def convert_waits(coordinator: Coordinator, stored: dict[str, Any]) -> None:
-    """These checkpoints have a collection of clients for each state, and one timer for all waits.
+    """Before 0.6.0, checkpoints had a collection of clients for each state, and only one timer.
 
     stored: the coordinator's stored state, which is put back after this call.
     """
@@ -27,3 +29,26 @@ def convert_waits(coordinator: Coordinator, stored: dict[str, Any]) -> None:
         roster.move(name, "fail").turn = turn
     for name in turns.get("waiting", ()):
         roster.move(name, "pause")
+
+
+def convert_formula(coordinator: Coordinator, parts: dict[str, Any], now: float) -> None:
+    """Let a checkpoint of a retired formula begin a round of today's rule with its newest version,
+    which may not have been published. Open turns go on.
+
+    parts: the stored state of the run's parts, which is put back after this call.
+    """
+    stored = parts["leader"]["coordinator"]
+    buffer, turns = stored["buffer"], stored["turns"]
+    strategy, *_ = coordinator.plugins
+    buffer["_state"] = state_after(buffer["_state"], strategy)
+    turns["between_rounds"] = {*turns.get("between_rounds", ())} & turns["_in_buffer"]
+    stored.pop("rounds", None)
+    stored["_timers"]["decide_at"] = now
+
+
+def newest_model(coordinator: Coordinator, published: GlobalModel) -> GlobalModel:
+    """Formula 5 published only the last version of a round."""
+    if published.version == coordinator.version:
+        return published
+    facts = {"version": coordinator.version, "updates": coordinator.updates, "attempt": 0}
+    return published.model_copy(update=facts | {"tensors": coordinator.buffer.model})

@@ -2,7 +2,8 @@
 
 A simulation always ends with the bytes of a run that had the present experiment from its start. So
 it continues from its checkpoint only if that run would have passed through the same state.
-Otherwise, it begins again (``restart``).
+Otherwise, it begins again (``restart``). Only a run with a retired formula changes its rule on the
+way (``earlier``).
 """
 
 from __future__ import annotations
@@ -23,6 +24,7 @@ from fluffle.aggregator.ledger.reader import LEDGER
 from fluffle.aggregator.ledger.writer import Ledger
 from fluffle.aggregator.mechanisms.registry import column_of
 from fluffle.aggregator.run_context import RunContext
+from fluffle.aggregator.strategies.methods.balanced.earlier import retired_formula, without_retired
 from fluffle.schemas import Experiment, Plan
 from fluffle.schemas.metrics.criterion import Criterion
 from fluffle.schemas.settings import BY_RESULTS
@@ -114,12 +116,14 @@ def _check_fits(checkpoint: Checkpoint, run: RunContext, meta: dict[str, str]) -
         raise UnusableCheckpoint(
             f"{attribute} changes during the run, and no checkpoint has this attribute"
         )
-    if key := _changed_key(checkpoint.experiment, experiment) or _lowered(checkpoint, experiment):
+    began = without_retired(checkpoint.experiment)
+    if key := _changed_key(began, experiment) or _lowered(checkpoint, experiment):
         raise UnusableCheckpoint(f"{key} has changed")
-    if Plan.of(checkpoint.experiment, "delta") != Plan.of(experiment, "delta"):
+    if Plan.of(began, "delta") != Plan.of(experiment, "delta"):
         raise UnusableCheckpoint("the clients' training depends on the changed limits")
-    before, now = straggler_allowance(checkpoint.experiment), straggler_allowance(experiment)
-    if now < before or (now > before and checkpoint.about.has_waited):
+    before, now = straggler_allowance(began), straggler_allowance(experiment)
+    has_other_pace = now < before or (now > before and checkpoint.about.has_waited)
+    if has_other_pace and not retired_formula(checkpoint.experiment):
         raise UnusableCheckpoint(
             "how long fast clients wait for slow ones depends on experiment.versions"
         )

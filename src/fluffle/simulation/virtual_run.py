@@ -17,10 +17,13 @@ from __future__ import annotations
 import logging
 import threading
 import time
+from collections import defaultdict
 from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import replace
 from typing import TYPE_CHECKING
+
+import numpy as np
 
 from fluffle.aggregator.coordinator.coordinator import Coordinator
 from fluffle.aggregator.leader import Leader
@@ -28,6 +31,7 @@ from fluffle.aggregator.ledger.strategy_cache import PREFIX
 from fluffle.aggregator.run_context import RunContext
 from fluffle.aggregator.service import AggregatorService
 from fluffle.aggregator.strategies.extras import is_built_in
+from fluffle.aggregator.strategies.methods.balanced.earlier import retired_formula
 from fluffle.broker.embedded import EmbeddedBroker
 from fluffle.executors.interface import RemoteExecutor
 from fluffle.helper.service import own_helper
@@ -41,7 +45,7 @@ from fluffle.simulation.checkpoints import Checkpoint, CheckpointMetadata, save
 from fluffle.simulation.client_availability import Arrivals
 from fluffle.simulation.clients import Clients
 from fluffle.simulation.disk_space import check_disk_space
-from fluffle.simulation.earlier import convert_waits
+from fluffle.simulation.earlier import convert_formula, convert_waits, newest_model
 from fluffle.simulation.evaluations import DueEvaluation, Evaluations
 from fluffle.simulation.events import EVENTS, Clock, EventLog, Events
 from fluffle.simulation.in_flight import bundles_of, bytes_in_flight
@@ -325,13 +329,18 @@ class VirtualRun:
         coordinator = leader.coordinator
         # Stored messages get the epoch of this start, and a plan with the present paths.
         constants = coordinator.run, coordinator.plan
-        value = checkpoint.load(self._states, constants, _cached(coordinator))
+        is_retired = retired_formula(checkpoint.experiment) is not None
+        # The ledger has dropped what a retired formula remembered.
+        cached = defaultdict(lambda: np.zeros(0)) if is_retired else _cached(coordinator)
+        value = checkpoint.load(self._states, constants, cached)
         self._clients.needed_states.restored(coordinator.run.run_id)
         convert_waits(coordinator, value["parts"]["leader"]["coordinator"])
+        if is_retired:
+            convert_formula(coordinator, value["parts"], checkpoint.about.virtual_s)
         for name, part in self._parts(leader).items():
             restore_state(part, value["parts"][name])
         assert self._clients.model is not None
-        leader.resume(self._clients.model)
+        leader.resume(newest_model(coordinator, self._clients.model))
         for subject in value["events"]:
             if isinstance(subject, DueEvaluation):
                 self._evaluations.resume(subject)
@@ -341,6 +350,8 @@ class VirtualRun:
             self._clients.regroup(turns, size)
         for answer in value["answers"]:
             self._port.submit(answer)
+        if is_retired:
+            self._process_due_work()
 
 
 def _cached(coordinator: Coordinator) -> Tensors:

@@ -1,6 +1,6 @@
 """A sweep keeps the defaults with which an earlier release began it. New runs
-get them too, because a row must not average over two formulas. A strategy that is new to the sweep
-gets today's defaults.
+get them too, because a row must not average over two methods. A strategy that is new to the sweep
+gets today's defaults. A retired formula cannot be kept, so tables keep its runs apart.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ import logging
 from collections.abc import Callable, Iterable
 from dataclasses import replace
 
-from fluffle.aggregator.ledger.earlier import aggregation_as_begun
+from fluffle.aggregator.ledger.earlier import aggregation_as_begun, dp_sgd_as_begun
 from fluffle.aggregator.ledger.resume_settings import training_as_begun
 from fluffle.schemas import Experiment
 from fluffle.sweeps.planned_run import PlannedRun
@@ -27,7 +27,7 @@ def earlier_defaults(
     """
     by_folder: dict[str, Experiment] = {}
     by_row: dict[str, Experiment] = {}
-    by_method: dict[tuple[str, str], Experiment] = {}
+    by_method: dict[tuple[object, ...], Experiment] = {}
     for stored, planned in runs:
         began, given = stored.resolved.experiment, planned.resolved.experiment
         by_folder[stored.folder] = began
@@ -53,13 +53,15 @@ def earlier_defaults(
 def _as_begun(experiment: Experiment, began: Experiment, is_earlier: bool) -> Experiment:
     aggregation = aggregation_as_begun(experiment, began, is_earlier)
     training = training_as_begun(experiment, began)
-    return experiment.model_copy(update={"aggregation": aggregation, "training": training})
+    experiment = experiment.model_copy(update={"aggregation": aggregation, "training": training})
+    return experiment.model_copy(update={"dp_sgd": dp_sgd_as_begun(experiment, began)})
 
 
 def _row_of(cell: PlannedRun) -> str:
     return json.dumps(cell.compared, sort_keys=True)
 
 
-def _method_of(experiment: Experiment) -> tuple[str, str]:
-    """Each strategy has its own defaults, and others in rounds than in an asynchronous run."""
-    return experiment.participation.mode, experiment.aggregation.strategy
+def _method_of(experiment: Experiment) -> tuple[object, ...]:
+    """Returns the strategy, and the settings on which its defaults have depended."""
+    is_hidden = experiment.privacy is not None, experiment.secure_aggregation is not None
+    return experiment.aggregation.strategy, experiment.participation.mode, *is_hidden

@@ -190,7 +190,9 @@ def choices_among(folders: Sequence[Path]) -> list[ChosenSettings]:
         raise UserError("A final model has no table of its own. Name the folder of its sweep.")
     variants = variants_of({run.folder: run.experiment for run in runs}, warn=False)
     if any(variants.values()):
-        raise UserError("These runs have different code or data. Name the runs of one study.")
+        raise UserError(
+            "These runs have different code, data or formulas. Name the runs of one study."
+        )
     by_validators: dict[tuple[str, ...], list[ChosenVersion]] = {}
     for run in runs:
         by_validators.setdefault(run.experiment.validators, []).append(run)
