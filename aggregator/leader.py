@@ -368,7 +368,8 @@ class Leader:
                 self._reject(_require_delivery(delivery), reason, detail)
             case RecordFailure(failure, asked):
                 again = delivery is not None and delivery.delivery_count > 0
-                ledger.record_failure(failure, asked, again, _sender(delivery) if delivery else "")
+                sender = self._sender(delivery) if delivery else ""
+                ledger.record_failure(failure, asked, again, sender)
                 self._port.ack([delivery] if delivery else [])
                 name = self._client_names.get(failure.client, failure.client)
                 said = f"client {one_line(name)} failed: {one_line(failure.reason)}"
@@ -465,11 +466,17 @@ class Leader:
             self._replies.note_accepted(delivery.envelope)
         self._intake.hold(update_id, delivery)
 
+    def _sender(self, delivery: Delivery) -> str:
+        """The user whom the broker has verified, or "". For our own, the site that uses it."""
+        user, site = delivery.envelope.user_id or "", str(delivery.envelope.headers.get("client"))
+        is_shared = user == self._port.user and site in self.coordinator.experiment.residents
+        return site if is_shared else user
+
     def _reject(self, delivery: Delivery, reason: str, detail: str = "") -> None:
         envelope = delivery.envelope
         again = delivery.delivery_count > 0
         sha256 = envelope.sha256()
-        sender = _sender(delivery)
+        sender = self._sender(delivery)
         self._ledger.record_rejection(
             sha256, envelope.message_id, reason, again, sender, self._traffic(delivery)
         )
@@ -522,11 +529,6 @@ class Leader:
 def _are_same_arrays(one: Tensors, other: Tensors) -> bool:
     """Returns whether both have the same objects, under the same names and in the same order."""
     return [*one] == [*other] and all(one[name] is other[name] for name in one)
-
-
-def _sender(delivery: Delivery) -> str:
-    """The sender whom the broker has verified. "" if the broker has not verified the sender."""
-    return delivery.envelope.user_id or ""
 
 
 def _require_delivery(delivery: Delivery | None) -> Delivery:

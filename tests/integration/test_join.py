@@ -18,6 +18,7 @@ import fluffle as fl
 from fluffle.aggregator.ledger.facts.history import history
 from fluffle.aggregator.ledger.view import open_ledger
 from fluffle.broker.topology import EVENTS, Topology
+from fluffle.commands.status import folder_status
 from fluffle.helper.ledger import HelperLedger
 from tests.documentation.api_examples import WITH_BROKER, check_output
 from tests.integration.processes import PATIENCE_S, verified, wait_until
@@ -97,6 +98,7 @@ def test_the_programs_of_the_manual_learn_without_a_framework(centre):
     done = subprocess.run(words, capture_output=True, text=True, timeout=PATIENCE_S)
     assert (done.returncode, done.stderr) == (0, "")
     assert centre.summary()["versions"] == 20
+    assert folder_status(centre.out)["metrics"]["train_loss"] < 0.1
     learnt = np.load(centre.out / "model.npz")["trainable/w"]
     np.testing.assert_allclose(learnt, [2, -1], atol=0.1)
 
@@ -218,6 +220,7 @@ def test_a_rejection_reaches_the_loop(centre):
     centre.lead("admission.max_examples=5")
     with centre.join() as federation, pytest.raises(fl.UserError, match="too_many_examples: "):
         add(federation, 1, examples=6)
+    wait_until(lambda: "of a (too_many_examples" in centre.aggregator.output, centre.aggregator)
 
 
 @pytest.mark.parametrize(

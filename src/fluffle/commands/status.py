@@ -65,6 +65,7 @@ def folder_status(folder: Path) -> dict[str, Any]:
     """Returns the run's status from its ledger."""
     from fluffle.aggregator.ledger.experiment_and_environment import training_devices
     from fluffle.aggregator.ledger.facts.failed_clients import failed_clients
+    from fluffle.aggregator.ledger.facts.history import TRAIN, history
     from fluffle.aggregator.ledger.facts.quality_decline import decline_of
     from fluffle.aggregator.ledger.facts.version_sizes import small_versions
     from fluffle.aggregator.ledger.view import machine_facts, open_ledger, read_run_facts
@@ -84,6 +85,10 @@ def folder_status(folder: Path) -> dict[str, Any]:
         decline = decline_of(ledger)
         small = small_versions(ledger)
         machines = machine_facts(ledger)
+        metrics = now.of_model
+        if now.experiment.task.is_absent and not metrics:  # the clients measure nothing else
+            newest = history(ledger, after=now.version - 1)
+            metrics = {k: v for row in newest for k, v in row.items() if k.startswith(TRAIN)}
         privacy = None
         if now.experiment.may_have_epsilon:  # the accounting needs many further modules
             from fluffle.aggregator.ledger.facts.epsilon import privacy_of
@@ -111,7 +116,7 @@ def folder_status(folder: Path) -> dict[str, Any]:
         "failures": now.failures,
         "failed_clients": [asdict(client) for client in failed],
         "dropouts": now.dropouts,
-        "metrics": now.of_model,
+        "metrics": metrics,
         "privacy": privacy,
         "trained_on": training_devices(folder),
         "transfers": live.transfers if live else {},

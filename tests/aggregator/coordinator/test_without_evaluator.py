@@ -7,8 +7,10 @@ from dataclasses import replace
 import pytest
 
 from fluffle.aggregator.coordinator.timers import EVALUATOR_WAIT_S, FINAL_AGAIN_S
+from fluffle.aggregator.ledger.resume_settings import difference_of, with_original_defaults
 from fluffle.broker import Envelope
-from fluffle.schemas import Assignment, Event, Plan
+from fluffle.config.experiment_file import experiment_of
+from fluffle.schemas import Assignment, Event, Experiment, Plan
 from fluffle.worker.services.turn_answers import initial_update
 from tests.aggregator.scripted_sites import MODEL, SiteFederation
 
@@ -70,3 +72,11 @@ def test_the_end_waits_for_no_site_that_has_left_and_no_unknown_evaluator(tmp_pa
     assert run.coordinator.phase == "finishing"
     run.tell("a", "left")
     assert run.coordinator.phase == ("finishing" if has_evaluator else "done")
+
+
+def test_a_run_that_began_with_the_default_task_keeps_it(tmp_path):
+    sites = {"participation": {"residents": ["a"]}}
+    began = Experiment.model_validate(sites)
+    today = experiment_of(sites, tmp_path, "")
+    assert (today.task.name, today.task.clients) == ("none", 0)
+    assert difference_of(began, with_original_defaults(today, began)) is None

@@ -133,7 +133,7 @@ class LoopLauncher(Launcher):
 
     child: LoopChild
 
-    def start(self, *_: object) -> protocol.Child:  # type: ignore[override]
+    def start(self, *_: object) -> protocol.Child:
         """Returns the loop."""
         return self.child
 
