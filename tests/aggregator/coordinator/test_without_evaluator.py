@@ -63,7 +63,9 @@ def test_no_site_makes_version_0_of_a_protected_run(tmp_path, tables, said):
 
 @pytest.mark.parametrize("has_evaluator", [False, True])
 def test_the_end_waits_for_no_site_that_has_left_and_no_unknown_evaluator(tmp_path, has_evaluator):
-    run = SiteFederation(tmp_path, "a", experiment={"versions": 1}, evaluation={"every_updates": 1})
+    tables = {"experiment": {"versions": 1}, "evaluation": {"every_updates": 1}}
+    tables["aggregation"] = {"strategy": "fedbuff", "quorum": 1}
+    run = SiteFederation(tmp_path, "a", **tables)
     if has_evaluator:
         hear_evaluator(run)
     run.share("a", loss=1.0)
