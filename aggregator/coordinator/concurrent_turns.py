@@ -33,7 +33,8 @@ class ConcurrentTurns(Turns):
             taken.append(self._in_buffer)
         if waiting := len(self.between_rounds):
             taken.append(self.between_rounds)
-        while len(self.open) + waiting < min(self._concurrency, able - self._count("paused")):
+        places = self._concurrency - waiting
+        while len(self.open) < min(places, able - max(waiting, self._count("paused"))):
             chosen = self._choose_in_turn(version, now, taken)
             if not chosen:
                 self._lacks_client = True

@@ -32,7 +32,10 @@ from fluffle.schemas.wire.field_types import is_site
 PATIENCE = 3.0
 #: An expected answer is awaited for this multiple of its time in the round.
 SLACK = 1.3
-#: A client that has never answered is expected to be like so many of the last answers.
+#: A client that has never answered is expected to need up to this multiple of its time so far. The
+#: more alike the others are, the less.
+_UNKNOWN = 1.5
+#: The usual duration is that of so many of the last answers.
 _RECENT = 100
 #: A wait is judged again when this part of its clients has changed. Otherwise, the time of a round
 #: would grow with the square of its clients.
@@ -98,6 +101,9 @@ class Rounds:
         self._opened = self._answered_at = now
         self._has_fresh = False
         self._judged = None
+        # Without a memory, fast clients would fill one small quorum after the other.
+        if self._run.experiment.aggregation.quorum is None or self._run.buffer.remembers:
+            self._run.turns.between_rounds.clear()
         at_work = self._run.turns.roster.among_any("asked", "working")
         for site in self._run.experiment.residents:
             began = self._began.pop(site, now)
@@ -209,7 +215,10 @@ class Rounds:
     def _missing(self, now: float) -> list[_Missing]:
         run = self._run
         roster, answered = run.turns.roster, run.buffer.held.clients
-        usual_s = median(self._recent_s or [inf])
+        recent = sorted(self._recent_s) or [inf]
+        usual_s = median(recent)
+        low, high = recent[len(recent) // 4], recent[-1 - len(recent) // 4]
+        spread = min(_UNKNOWN, high * high / (low * low)) if 0 < low < high else 1.0
         found = []
         for name, client in chain(roster.among("asked").items(), roster.among("working").items()):
             if not self._is_on:
@@ -219,6 +228,8 @@ class Rounds:
                 began = self._began_at(name)
                 # A late client is expected to need as long again as it is late.
                 due = began + max(seconds, 2 * (now - began) - seconds)
+                if name not in self._usual_s:
+                    due = max(due, began + spread * (now - began))
                 present_until = max(client.until, nextafter(began + PATIENCE * seconds, inf))
                 found.append(_Missing(due, present_until, name))
         if run.experiment.has_grace:  # people start their sites one after the other

@@ -134,7 +134,6 @@ class Turns(ABC):
             self.roster.move(client, "release")
         self.resting = False
         self._lacks_client = False
-        self.between_rounds.clear()
         for client in self._paused():
             self.roster.move(client, "release")
 
@@ -202,10 +201,10 @@ class Turns(ABC):
         self._in_buffer.add(update.client)
         if not is_site(update.client):
             self.roster.move(update.client, "release")  # a late update, after another has failed
-            if self._experiment.participation.once_per_version and update.base_version == version:
-                self.roster.move(update.client, "pause")
             if self._experiment.has_rounds and update.client not in self.roster:
                 self.between_rounds.add(update.client)
+            if self._experiment.participation.once_per_version and update.base_version == version:
+                self.roster.move(update.client, "pause")
         if self._states is not None:
             name = state_name(update.after or "", update.turn, update.base_version)
             self._states[update.client] = name

@@ -1,6 +1,6 @@
 """Runs small random federations whose clients compress their updates, as do those of the rounds.
 
-python benchmarks/defaults/compressed.py [FIRST_SEED [COUNT [FORMULA]]]
+python benchmarks/defaults/compressed.py [FIRST_SEED [COUNT]]
 """
 
 from __future__ import annotations
@@ -32,12 +32,12 @@ def draw(seed: int) -> Trouble:
     return Trouble(federation, "leave", UPDATES / np.sum(1 / durations), ends, clients, tells=False)
 
 
-def main(first: int = 3000, number: int = 30, formula: int | None = None) -> None:
+def main(first: int = 3000, number: int = 30) -> None:
     rows = defaultdict(list)
     small = (trouble for trouble in map(draw, count(first)) if trouble.at_once in CLIENTS)
     for trouble in islice(small, number):
         federation = trouble.federation
-        trial = Trial.of(trouble, formula)
+        trial = Trial.of(trouble)
         print(f"{trial}, {federation.compression}", flush=True)
         rows[federation.compression].append(trial)
         rows["unequal speeds" if np.ptp(federation.seconds) else "equal speeds"].append(trial)

@@ -1,6 +1,6 @@
 """Runs small random federations in which momentum can do harm. The rounds have the same clients.
 
-python benchmarks/defaults/hardships.py [FIRST_SEED [COUNT [FORMULA]]]
+python benchmarks/defaults/hardships.py [FIRST_SEED [COUNT]]
 """
 
 from __future__ import annotations
@@ -45,13 +45,11 @@ def fits(trouble: Trouble) -> bool:
     return clients <= MAX_CLIENTS and not (has_sites and trouble.at_once < clients)
 
 
-def main(first: int = 4000, number: int = 60, formula: int | None = None) -> None:
+def main(first: int = 4000, number: int = 60) -> None:
     trials = []
     for trouble in islice(filter(fits, map(draw, count(first))), number):
-        if trouble.kind == "paced":  # whose only earlier formula is 1
-            trials.append(Trial.of(trouble, formula and 1, strategy="paced"))
-        else:
-            trials.append(Trial.of(trouble, formula))
+        keys = {"strategy": "paced"} if trouble.kind == "paced" else {}
+        trials.append(Trial.of(trouble, **keys))
         print(trials[-1], flush=True)
     print_rows({kind: [one for one in trials if one.trouble.kind == kind] for kind in KINDS})
 

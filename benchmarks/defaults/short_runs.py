@@ -1,14 +1,16 @@
 """Compares every version of short runs with FedAvg after the same work, on the training loss.
 
-    python benchmarks/defaults/short_runs.py [FIRST_SEED [COUNT [FORMULA]]]
+    python benchmarks/defaults/short_runs.py [FIRST_SEED [COUNT]]
 
 Each seed draws a small task for 2 to 10 equally fast clients. FedAvg is a plain loop.
 """
 
 from __future__ import annotations
 
+import math
 import sys
 from dataclasses import dataclass
+from functools import cache
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -20,6 +22,7 @@ KINDS = ("regression", "table", "fine-tuning", "batch norm", "many epochs", "lin
 SETTINGS = {
     "virtual clock": {"clock": "virtual"},
     "quorum = 3": {"clock": "virtual", "quorum": 3},
+    "half at work": {"clock": "virtual", "concurrency": 0.5},
     "real clock": {"slots": 2},
 }
 ROUNDS, BATCH, HIDDEN, CLASSES = 10, 32, 24, 3
@@ -140,11 +143,12 @@ class SmallTask(fl.ArrayTask):
             return {"loss": float(-np.log((outputs * self.y).sum(-1) + 1e-9).mean())}
         return {"loss": float(np.mean((outputs - self.y) ** 2))}
 
-    def fedavg(self, rounds, rng):
-        """Yields the weights after each round."""
-        weights = self.first
+    def fedavg(self, rounds, rng, cohort=None):
+        """Yields the weights after each round. cohort: its number of clients; default: all."""
+        weights, clients = self.first, self.size[0]
         for _ in range(rounds):
-            trained = [self.train(weights, client, rng, None)[0] for client in range(self.size[0])]
+            chosen = rng.permutation(clients)[:cohort] if cohort else range(clients)
+            trained = [self.train(weights, client, rng, None)[0] for client in chosen]
             weights = {name: np.mean([one[name] for one in trained], 0) for name in weights}
             yield weights
 
@@ -152,42 +156,50 @@ class SmallTask(fl.ArrayTask):
 @dataclass(frozen=True)
 class Comparison:
     task: SmallTask
-    #: FedAvg's loss after each round.
-    losses: np.ndarray
 
     @classmethod
     def draw(cls, seed: int) -> Comparison:
-        task = SmallTask(1, fl.Experiment().partition, seed)
-        runs = [task.fedavg(ROUNDS + 1, np.random.default_rng([seed, n])) for n in range(REPEATS)]
-        losses = [[task.evaluate(weights)["loss"] for weights in run] for run in runs]
-        return cls(task, np.max(losses, 0))
+        return cls(SmallTask(1, fl.Experiment().partition, seed))
+
+    @cache  # noqa: B019 (a comparison lives as long as the program)
+    def losses(self, cohort: int | None) -> np.ndarray:
+        """Returns FedAvg's loss after each round."""
+        task = self.task
+        generators = [np.random.default_rng([task.seed, n]) for n in range(REPEATS)]
+        runs = [task.fedavg(ROUNDS + 1, rng, cohort) for rng in generators]
+        return np.max([[task.evaluate(weights)["loss"] for weights in run] for run in runs], 0)
 
     def ratios(self, **keys) -> dict[float, float]:
-        """Returns each version's loss as a part of FedAvg's, by its work in rounds, from 2 on."""
+        """Returns each version's loss as a part of FedAvg's, by its work in rounds, from 2 on. A
+        concurrency is a share of the clients.
+        """
         clients = self.task.size[0]
-        versions = ROUNDS * clients // min(3, clients)
         keys |= {"quorum": min(keys["quorum"], clients)} if "quorum" in keys else {}
+        if "concurrency" in keys:
+            keys["concurrency"] = math.ceil(keys["concurrency"] * clients)
+        cohort = keys.get("concurrency", clients)
+        versions = ROUNDS * cohort // keys.get("quorum", cohort)
+        losses = self.losses(keys.get("concurrency"))
         keys |= {"clients": clients, "versions": versions, "keep_versions": versions}
         keys |= {"seed": self.task.seed, "every_updates": 0}
         with TemporaryDirectory() as folder:
             run = fl.run(task=SmallTask, out=Path(folder, "run"), progress=False, **keys)
             found = {}
             for version, updates in run.history["updates_total"].items():
-                if 2 <= (work := updates / clients) <= ROUNDS:
+                if 2 <= (work := updates / cohort) <= ROUNDS:
                     arrays = run.weights(version).items()
                     loss = self.task.evaluate({k.split("/")[1]: a for k, a in arrays})["loss"]
-                    found[work] = loss / self.losses[int(work) - 1 : int(np.ceil(work))].max()
+                    found[work] = loss / losses[int(work) - 1 : int(np.ceil(work))].max()
         return found
 
 
-def main(first: int = 5000, count: int = 120, formula: int | None = None) -> None:
-    keys = {} if formula is None else {"formula": formula}
+def main(first: int = 5000, count: int = 120) -> None:
     worst = {(kind, name): [] for kind in KINDS for name in SETTINGS}
     for seed in range(first, first + count):
         comparison = Comparison.draw(seed)
         task = comparison.task
         for name, setting in SETTINGS.items():
-            ratios = comparison.ratios(**setting, **keys)
+            ratios = comparison.ratios(**setting)
             work = max(ratios, key=ratios.get)
             worst[task.kind, name].append(ratios[work])
             if ratios[work] > 1.1:

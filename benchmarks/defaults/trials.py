@@ -1,6 +1,6 @@
 """Runs random federations through the coordinator, beside rounds of FedAvg in plain NumPy.
 
-    python benchmarks/defaults/trials.py [FIRST_SEED [COUNT [FORMULA]]]
+    python benchmarks/defaults/trials.py [FIRST_SEED [COUNT]]
 
 A run sets no key but its clients, their speeds, and a number of versions that it does not reach.
 """
@@ -41,12 +41,6 @@ def present(federation: Federation, now: float, rng=None) -> np.ndarray:
     if leaves <= round(now / (ROUNDS * federation.round_s), 9) < returns:
         return clients[:-1]
     return clients[1:] if federation.event == "broken" else clients
-
-
-def with_formula(formula: int | None, **keys) -> dict:
-    """Returns the tables of a run with these keys of [aggregation]."""
-    keys |= {} if formula is None else {"formula": formula}
-    return {"aggregation": keys} if keys else {}
 
 
 def in_rounds(federation: Federation) -> np.ndarray:
@@ -163,7 +157,8 @@ class DefaultRun:
 
     def send(self, update: ClientUpdate, seconds: float) -> None:
         end = self.now + seconds
-        self.coordinator.on_work(update.client, end)
+        # A simulation knows the sizes of its clients.
+        self.coordinator.on_work(update.client, end, 0 if self.sites else update.examples)
         heapq.heappush(self.arrivals, (end, next(self.order), update))
 
 
@@ -186,12 +181,12 @@ class Trial:
     is_fair: bool
 
     @classmethod
-    def of(cls, seed: int, formula: int | None = None) -> Trial:
+    def of(cls, seed: int) -> Trial:
         federation = Federation.draw(seed)
         seconds = ROUNDS * federation.round_s
         updates = max(UPDATES, ROUNDS * len(federation.sizes))
         used = min(1.0, round(updates / (seconds / federation.seconds).sum(), 6))
-        run = DefaultRun(federation, used * seconds, **with_formula(formula))
+        run = DefaultRun(federation, used * seconds)
         ours, theirs = run.curve(), in_rounds(federation)
         third, half = ROUNDS // 3, ROUNDS // 2
         # A round that is under way counts as finished.
@@ -228,10 +223,10 @@ def print_row(title: str, trials: list[Trial]) -> None:
     )
 
 
-def main(first: int = 1000, number: int = 200, formula: int | None = None) -> None:
+def main(first: int = 1000, number: int = 200) -> None:
     trials = []
     for seed in range(first, first + number):
-        trials.append(Trial.of(seed, formula))
+        trials.append(Trial.of(seed))
         print(trials[-1], flush=True)
     print("| | federations | median | worst | 1 behind | lowest | 5 behind | sooner | tuned |")
     print_row("equal", [trial for trial in trials if np.ptp(trial.federation.seconds) == 0])

@@ -1,6 +1,6 @@
 """Runs random federations whose clients hang or leave for good, or of which few are at work.
 
-    python benchmarks/defaults/troubles.py [FIRST_SEED [COUNT [FORMULA]]]
+    python benchmarks/defaults/troubles.py [FIRST_SEED [COUNT]]
 
 The rounds beside them know who will not answer, and never wait for such a client.
 """
@@ -17,7 +17,7 @@ from statistics import median
 
 import numpy as np
 from federations import Compressor, Federation
-from trials import ROUNDS, UPDATES, DefaultRun, with_formula
+from trials import ROUNDS, UPDATES, DefaultRun
 from tuned_rounds import best_times, targets_of, time_needed, times_of
 
 from fluffle.aggregator.coordinator.effects import MakeVersion
@@ -176,8 +176,8 @@ class Trial:
     rejected: set[int]
 
     @classmethod
-    def of(cls, trouble: Trouble, formula: int | None = None, **keys) -> Trial:
-        run = TroubledRun(trouble, **with_formula(formula, **keys))
+    def of(cls, trouble: Trouble, **keys) -> Trial:
+        run = TroubledRun(trouble, aggregation=keys)
         ours, theirs = run.curve(), trouble.in_rounds()
         targets = targets_of(theirs)
         tuned = best_times(trouble.federation, trouble.cohort, trouble.seconds, targets)
@@ -206,10 +206,10 @@ def print_rows(rows: dict[str, list[Trial]]) -> None:
         )
 
 
-def main(first: int = 2000, number: int = 60, formula: int | None = None) -> None:
+def main(first: int = 2000, number: int = 60) -> None:
     trials = []
     for seed in range(first, first + number):
-        trials.append(Trial.of(Trouble.draw(seed), formula))
+        trials.append(Trial.of(Trouble.draw(seed)))
         print(trials[-1], flush=True)
     print_rows({kind: [one for one in trials if one.trouble.kind == kind] for kind in KINDS})
 

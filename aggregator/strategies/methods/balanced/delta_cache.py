@@ -59,8 +59,6 @@ UNUSUAL = 3.0
 _PEERS = 64
 #: With less, a small client's new delta could take the place of a large client's old one.
 LEAST_DIVISOR = 2 / 3
-LEAST_TURNOUT = 0.5
-USUAL = 1.0
 #: A client counts as absent if it has not answered for so many rounds.
 ABSENT_ROUNDS = 4
 #: The number of all clients, and of the deltas that may be remembered. The state has these numbers,
@@ -94,11 +92,7 @@ class LastDeltas:
         if self._unusual or self._has_lost_site:
             numbers = replace(numbers, drops_momentum=1.0)
         lags = [(last.facts.lag, last.facts.examples) for last in self._counting.values()]
-        usual = max(LEAST_TURNOUT, USUAL * numbers.usual_turnout)
-        weight = min(
-            weight_for(lags),
-            numbers.turnout / usual,
-        )
+        weight = min(weight_for(lags), numbers.turnout / max(0.5, numbers.usual_turnout))
         deltas = {e: self._unusual.get(e, last) for e, last in self._counting.items()}
         factors = self._factors([last for last in deltas.values() if last.tensors], weight)
         step = np.zeros_like(self._round.start)

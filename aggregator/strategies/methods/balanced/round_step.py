@@ -38,12 +38,12 @@ from fluffle.schemas import Tensors
 from fluffle.schemas.tensors import Array
 
 #: The limit of beta in the first rounds, and at last in all others.
-MOST_MOMENTUM = (0.0, 0.1, 0.3, 0.55, 0.7, 0.8)
+MOST_MOMENTUM = (0.0, 0.1, 0.3, 0.55, 0.7, 0.8, 0.85, 0.9)
 FOLLOW_UP = 1.5
-#: beta falls to 0 as the cosine between D and the last round's way falls to -1 / ``TURN``.
+#: The part of beta that remains if D is at a right angle to the last round's way, as noise is. It
+#: changes by ``TURN`` for each unit of the cosine.
+SIDEWAYS = 0.65
 TURN = 4.0
-C0 = 1.0
-RESTART = 1
 #: A usual round is a mean over about so many.
 USUAL_ROUNDS = 4
 #: L is this quantile, because half of the deltas are often late without harm.
@@ -194,8 +194,8 @@ class Round:
         lengths = length * math.sqrt(dot(way, way))
         if not (0 < lengths < math.inf and numbers.last_length):
             return 0.0, 0.0
-        goes_on = min(1.0, max(0.0, C0 + TURN * dot(step, way) / lengths))
-        run = min(len(MOST_MOMENTUM) - 1, (goes_on if RESTART else 1) * (numbers.last_run + 1))
+        goes_on = min(1.0, max(0.0, SIDEWAYS + TURN * dot(step, way) / lengths))
+        run = min(len(MOST_MOMENTUM) - 1, goes_on * (numbers.last_run + 1))
         most = MOST_MOMENTUM[round(run)]
         return goes_on * min(most, FOLLOW_UP * length / numbers.last_length), run
 

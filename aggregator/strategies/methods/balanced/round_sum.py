@@ -24,7 +24,6 @@ from fluffle.aggregator.strategies.base import State, model_of
 from fluffle.aggregator.strategies.methods.balanced.round_step import Mean, Round, weight_for
 from fluffle.schemas import ClientUpdate
 
-USUAL = 1.0
 _SUM = "buffer/sum/"
 
 
@@ -56,8 +55,7 @@ def step_by_sum(state: State, rate: float) -> State:
     before = now.numbers
     turnout = before.turnout + buffered(state, "weight")
     weight = weight_for((now.lag_of(staleness), 1.0) for staleness in stalenesses)
-    usual = USUAL * before.usual_turnout
-    divisor = (max(turnout, usual) or 1.0) / weight
+    divisor = (max(turnout, before.usual_turnout) or 1.0) / weight
     sums = {key.removeprefix(_SUM): a for key, a in state.items() if key.startswith(_SUM)}
     mean = Mean(
         lambda key, part: sum_of(state, key, part) / divisor,
