@@ -43,7 +43,7 @@ from numpy.typing import NDArray
 
 from fluffle.base.errors import UserError, requires_extra
 from fluffle.schemas.errors import DecodeError
-from fluffle.schemas.tensors import Spec, Tensors, is_float
+from fluffle.schemas.tensors import Spec, Tensors, is_float, without_received
 
 Words = NDArray[np.uint32]
 
@@ -93,7 +93,7 @@ def public_key(private: bytes) -> str:
 
 def masked_names(tensors: Mapping[str, Any]) -> list[str]:
     """Returns the names of the masked tensors, in the order in which they are joined."""
-    return sorted(name for name, array in tensors.items() if is_float(array))
+    return sorted(name for name, array in without_received(tensors).items() if is_float(array))
 
 
 def masked_spec(model: Mapping[str, Any], signed: bool = False) -> Spec:

@@ -19,7 +19,7 @@ from pydantic import NonNegativeInt, TypeAdapter
 
 from fluffle.base.errors import UserError
 from fluffle.base.sizes import MIB
-from fluffle.schemas.tensors import FROZEN, Tensors
+from fluffle.schemas.tensors import FROZEN, GIVEN, Tensors
 
 #: For each tensor of a submodel, a NumPy index: ``model[name][index]`` is the submodel's array.
 Submodel = dict[str, tuple[Any, ...]]
@@ -44,6 +44,11 @@ def encode_submodel(given: object, model: Tensors, said: str) -> str:
         raise UserError(
             f"{said} a submodel with {unknown[0]}, which the model does not have. The model's "
             f"names are like {next(iter(model))}."
+        )
+    if given and any(name.startswith(GIVEN) for name in model):
+        raise UserError(
+            f"{said} a submodel, which cannot carry the frozen or kept weights of the first model. "
+            "Load these in model()."
         )
     # Workers compare their frozen weights with this hash.
     chosen = {**given, FROZEN: ()} if given else {}

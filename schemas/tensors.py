@@ -53,6 +53,8 @@ LIMIT = 1e30
 FROZEN = "non_trainable/frozen.sha256"
 #: The beginning of the names of ``weights.receive``. Models have these tensors, and updates do not.
 RECEIVED = "non_trainable/receive.only/"
+#: The same for frozen and kept weights that a run's first model has, but the task does not build.
+GIVEN = f"{RECEIVED}initial."
 #: The groups of a model's weights.
 MODEL_GROUPS = ("trainable/", "non_trainable/")
 #: The group of the weights from which clients train, if these are not the weights of the version.

@@ -35,6 +35,18 @@ def layers_of(model: keras.Model) -> Sequence[keras.Layer]:
     return list(model._flatten_layers())
 
 
+def generated_name(layer: keras.Layer) -> str:
+    """Returns the name that Keras gives the first layer of this class, such as ``conv2d``."""
+    from keras.src.utils.naming import to_snake_case
+
+    return str(to_snake_case(type(layer).__name__))
+
+
+def name_counts() -> dict[str, int]:
+    """Returns how often Keras has generated each name in this thread."""
+    return dict(sys.modules[_GLOBAL_STATE].get_global_attribute("object_name_uids") or {})
+
+
 def direct_layers_of(model: keras.Model) -> Sequence[keras.Layer]:
     """Returns the layers of a model, including its input layer, but without nested layers."""
     return list(model._flatten_layers(include_self=False, recursive=False))

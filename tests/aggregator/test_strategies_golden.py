@@ -19,6 +19,7 @@ from fluffle.aggregator.strategies.base import broadcast_of
 from fluffle.aggregator.strategies.registry import make_strategy
 from fluffle.schemas import ClientUpdate, Experiment, RunStamp, Tensors
 from fluffle.schemas.tables.aggregation import strategies
+from fluffle.schemas.tensors import GIVEN
 
 GOLDEN = Path(__file__).parent / "golden"
 STORIES = sorted(path.stem for path in GOLDEN.glob("*.json"))
@@ -56,8 +57,12 @@ def test_there_is_a_story_for_every_strategy_optimizer_and_staleness() -> None:
     }
 
 
+@pytest.mark.parametrize(
+    "given", [{}, {f"{GIVEN}base": np.ones(3, np.float32)}], ids=["all", "part"]
+)
 @pytest.mark.parametrize("name", STORIES)
-def test_every_version_is_the_one_that_the_paper_has(name: str) -> None:
+def test_every_version_is_the_one_that_the_paper_has(name: str, given: Tensors) -> None:
+    """given: frozen weights of the first model, which every version carries and no update has."""
     # Given the story's strategy, and its first model
     story = json.loads((GOLDEN / f"{name}.json").read_text())
     participation = {"mode": story.get("mode", "concurrent")}
@@ -69,7 +74,7 @@ def test_every_version_is_the_one_that_the_paper_has(name: str) -> None:
     # A story names every parameter of s(tau), those too that its kind of s does not use.
     experiment = Experiment.stored(json.dumps(tables))
     strategy = make_strategy(experiment)
-    state = strategy.init(tensors_of(story, story["initial"]))
+    state = strategy.init(tensors_of(story, story["initial"]) | given)
     version = turn = 0
 
     for event in story["events"]:
@@ -96,7 +101,9 @@ def test_every_version_is_the_one_that_the_paper_has(name: str) -> None:
             state = strategy.step(state)
             version += 1
             expected = tensors_of(story, event["step"])
-            assert_equal_to_the_last_bits(broadcast_of(strategy, state), expected)
+            sent = broadcast_of(strategy, state)
+            assert_equal_to_the_last_bits({name: sent.pop(name) for name in given}, given)
+            assert_equal_to_the_last_bits(sent, expected)
     assert version >= 7
 
 

@@ -25,26 +25,12 @@ def simulate(folder, model=network, train=(X, Y), metrics=None, **keys):
     return fl.run(task=task, out=folder / "run", **keys)
 
 
-@pytest.mark.parametrize("form", ["list", "first.npz", "first.h5", "first.weights.h5"])
-def test_first_weights_in_the_forms_of_keras_2(tmp_path, form):
-    model = network()
-    model.set_weights([array + 1 + number for number, array in enumerate(model.get_weights())])
-    initial = model.get_weights() if form == "list" else tmp_path / form
-    if form == "first.npz":
-        np.savez(initial, *model.get_weights())
-    elif form != "list":
-        (model.save if form == "first.h5" else model.save_weights)(initial)
-    np.testing.assert_equal(
-        simulate(tmp_path, initial=initial).model_of(0).get_weights(), model.get_weights()
-    )
-
-
 def test_arrays_and_files_that_do_not_fit_are_named(tmp_path):
     with pytest.raises(fl.UserError, match=r"array 4 .* shape \(4, 3\), but .*kernel has \(4, 2\)"):
         simulate(tmp_path, initial=network(3).get_weights())
     (tmp_path / "saved").mkdir()
     (tmp_path / "saved/saved_model.pb").touch()
-    with pytest.raises(fl.UserError, match=r"Keras 3 cannot read .* np.savez"):
+    with pytest.raises(fl.UserError, match=r"Keras 3 cannot read .* model.save_weights"):
         simulate(tmp_path, initial=tmp_path / "saved")
 
 

@@ -168,25 +168,11 @@ def test_a_head_that_differs_keeps_the_tasks_weights_and_is_said_by_layer(
     ]
 
 
-def test_what_is_frozen_or_personal_is_not_taken_and_said(
-    folder: Path, caplog: pytest.LogCaptureFixture
-) -> None:
-    # Given groups of weights, and a file of another precision
+def test_a_file_of_another_precision_gets_the_tasks_dtype(folder: Path) -> None:
     theirs = saved(folder / "half.keras", outputs=3, dtype="float16")
-    groups = experiment(weights={"freeze": ["dense/*"], "keep": ["dense_2/*"]})
-    # When version 0 is made of it
-    with caplog.at_level(logging.WARNING):
-        found = initial_weights(folder / "half.keras", groups)
-    # Then what travels is the file's, under its path and in the task's dtype
-    name = PATHS["dense_1/kernel"]
-    np.testing.assert_array_equal(found["trainable/dense_1/kernel"], theirs[name])
-    assert found["trainable/dense_1/kernel"].dtype == np.float32
-    # And of the rest the hash of what every worker builds, which a trainer takes
-    frozen = seeded(groups)["non_trainable/frozen.sha256"]
-    np.testing.assert_array_equal(found["non_trainable/frozen.sha256"], frozen)
-    said = " ".join(record.getMessage() for record in caplog.records)
-    assert "dense/kernel: the task's weight is used, because the weight is frozen" in said
-    assert "dense_2/bias: the task's weight is used, because clients keep this weight" in said
+    found = initial_weights(folder / "half.keras", experiment(weights={"freeze": ["dense/*"]}))
+    wanted = theirs[PATHS["dense_1/kernel"]].astype(np.float32)
+    np.testing.assert_array_equal(found["trainable/dense_1/kernel"], wanted, strict=True)
 
 
 @pytest.mark.nightly

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -90,8 +91,10 @@ class KerasEngine(Engine):
     def initial_of_arrays(self, plan: Plan, arrays: Mapping[str, Any]) -> InitialWeights:
         by_name = {str(name).rpartition("/")[2]: array for name, array in arrays.items()}
         names = [f"arr_{number}" for number in range(len(arrays))]
-        if not names or by_name.keys() != {*names}:  # as np.savez names a list
+        is_list = names and by_name.keys() == {*names}  # as np.savez names a list
+        is_whole = all(re.fullmatch(r"(non_)?trainable/\d+", str(name)) for name in arrays)
+        if not (is_list or (is_whole and plan.weights is not None)):
             return super().initial_of_arrays(plan, arrays)
         from fluffle.worker.training.keras.weight_loading import transfer
 
-        return transfer(plan, [by_name[name] for name in names])
+        return transfer(plan, [by_name[name] for name in names] if is_list else dict(arrays))

@@ -7,6 +7,8 @@ group by their paths.
               (``non_trainable/frozen.sha256``), so that workers notice different values.
     receive   not trained, and sent only in models. A user's strategy may change it
 
+If a run begins with other frozen or kept weights than the task builds, every model carries these.
+
 FedPer (arXiv 1912.00818), FedRep (2102.07078) and FedBN (2102.07623) use the group ``keep``. LoRA
 (2106.09685) and linear probing use the group ``freeze``. Sent weights are named by their paths,
 ``trainable/dense/kernel``.
@@ -23,7 +25,7 @@ import numpy as np
 
 from fluffle.schemas import Tensors, UserError
 from fluffle.schemas.tables.training import WeightsTable
-from fluffle.schemas.tensors import FROZEN, RECEIVED, Array
+from fluffle.schemas.tensors import FROZEN, GIVEN, RECEIVED, Array
 
 Key = TypeVar("Key")
 
@@ -67,8 +69,17 @@ class WeightSelection:
         self.groups = [*groups.values()]
         if not any(name.startswith("trainable/") for name in self._sent):
             raise UserError("[weights]: clients would send no trainable weight")
-        compared = [name for name in self._frozen if name not in unused]
-        self._hash = self._hash_of(compared, first) if self._frozen else None
+        self._compared = [name for name in self._frozen if name not in unused]
+        #: The hash of the task's frozen weights, and that of the last version.
+        self._own_hash = self._hash_of(self._compared, first) if self._frozen else None
+        self._hash = self._own_hash
+        #: What the last version had under the names of ``_given``.
+        self._carried: Tensors = {}
+        #: The names under which a version may have the weights that are not sent.
+        self._given = {
+            name: GIVEN + self._wire[name].partition("/")[2]
+            for name in (*self._kept, *self._frozen)
+        }
         #: False if something else has checked the frozen weights.
         self.compares_frozen = True
 
@@ -86,32 +97,52 @@ class WeightSelection:
 
     def initial(self) -> Tensors:
         """Returns those weights of version 0 that are sent."""
-        return self.outward(self._first)
+        sent = {wire: self._first[name] for name, wire in self._sent.items()}
+        return sent if self._own_hash is None else sent | {FROZEN: self._own_hash}
+
+    def beginning_with(self, given: Tensors) -> Tensors:
+        """Returns version 0, if these weights replace those of the task's model."""
+        whole = self._first | given
+        version = {wire: whole[name] for name, wire in self._sent.items()}
+        for name, wire in self._given.items():
+            if name in given and not np.array_equal(given[name], self._first[name]):
+                version[wire] = given[name]
+        return version | {FROZEN: self._hash_of(self._compared, whole)} if self._frozen else version
 
     def outward(self, tensors: Tensors) -> Tensors:
         """Returns only those weights of a model that are sent, with their names in messages."""
-        sent = {wire: tensors[name] for name, wire in self._sent.items()}
+        sent = {wire: tensors[name] for name, wire in self._sent.items()} | self._carried
         return sent if self._hash is None else {**sent, FROZEN: self._hash}
 
     def inward(self, base: Tensors, state: Tensors | None = None) -> Tensors:
         """Returns all weights of a model. base: the weights that were sent. All other weights come
-        from the client's state, or are the initial weights.
+        from the client's state, or are those of version 0.
 
         Raises: ValueError if ``base`` does not fit; UserError if frozen weights differ.
         """
         for name in self.initial():
             if name not in base:
                 raise ValueError(f"these weights do not fit the model: {name} is missing")
-        if self._hash is not None and not np.array_equal(base[FROZEN], self._hash):
-            if self.compares_frozen:
-                self._take_earlier(base[FROZEN])
-            self._hash = base[FROZEN].copy()
+        given = {name: base[wire] for name, wire in self._given.items() if wire in base}
+        carried = {self._given[name]: array for name, array in given.items()}
+        if self._hash is not None and not (
+            np.array_equal(base[FROZEN], self._hash) and carried.keys() == self._carried.keys()
+        ):
+            wanted = base[FROZEN].copy()
+            if self.compares_frozen and not np.array_equal(
+                wanted, self._hash_of(self._compared, self._first | given)
+            ):
+                self._take_earlier(wanted)
+            self._hash = wanted
+        self._carried = carried
         whole = {}
         for name, wire in self._wire.items():
             if name in self._sent:
                 whole[name] = base[wire]
             else:
-                whole[name] = (state or {}).get(_PERSONAL + wire, self._first[name])
+                whole[name] = (state or {}).get(
+                    _PERSONAL + wire, given.get(name, self._first[name])
+                )
         return whole
 
     def _take_earlier(self, wanted: Array) -> None:
@@ -129,6 +160,7 @@ class WeightSelection:
         # Swapped, because the next weights may be those that ``initial`` has returned.
         self._of_gpu = {name: self._first[name] for name in self._of_gpu}
         self._first = first
+        self._own_hash = wanted
 
     def personal(self, tensors: Tensors) -> Tensors:
         """Returns those weights of a model that stay with the client."""

@@ -23,6 +23,7 @@ from fluffle.aggregator.strategies.arithmetic.summation import Sum
 from fluffle.aggregator.strategies.base import State, model_of
 from fluffle.schemas import ClientUpdate, UserError
 from fluffle.schemas.codec import MAX_DATA_BYTES, MAX_STORED_TENSORS
+from fluffle.schemas.tensors import without_received
 
 
 def keep_update(state: State, update: ClientUpdate, weight: float) -> State:
@@ -41,7 +42,7 @@ def keep_update(state: State, update: ClientUpdate, weight: float) -> State:
         )
     digest = hashlib.sha256(update.update_id.encode()).digest()[:8]
     state[f"buffer/{number}/order"] = np.array([update.turn, int.from_bytes(digest)], np.uint64)
-    for key in model_of(state):
+    for key in without_received(model_of(state)):
         values: NDArray[Any] = update.tensors[key]
         if weight != 1 and not is_non_trainable(key):
             values = np.multiply(values, weight, dtype=np.float64).astype(values.dtype)

@@ -23,7 +23,7 @@ from fluffle.aggregator.strategies.arithmetic.summation import (
 )
 from fluffle.aggregator.strategies.base import State, Strategy, model_of
 from fluffle.schemas import Tensors, UserError
-from fluffle.schemas.tensors import FROZEN, RECEIVED, Array, is_float
+from fluffle.schemas.tensors import FROZEN, GIVEN, RECEIVED, Array, is_float, without_received
 from fluffle.schemas.wire.field_types import is_site
 
 _MODEL = "model/"
@@ -88,7 +88,10 @@ def refuse_without_noise(weights: Tensors, table: str) -> None:
     """Raises: UserError if the model has weights that would be averaged without noise. table: the
     table of the experiment that adds the noise.
     """
-    bare = next((key for key in weights if is_non_trainable(key) and key != FROZEN), None)
+    bare = next(
+        (key for key in weights if is_non_trainable(key) and not key.startswith((FROZEN, GIVEN))),
+        None,
+    )
     if bare is not None:
         raise UserError(
             f"{table} adds noise only to trainable weights, but {bare} of this model would be "
@@ -171,7 +174,7 @@ def mix_into_buffer(state: State, alpha: float, tensors: Tensors) -> State:
 
     Integer and boolean tensors come from the newest update.
     """
-    for key, model in model_of(state).items():
+    for key, model in without_received(model_of(state)).items():
         if is_exact(key, model):
             state[_EXACT + key] = tensors[key].copy()
             continue
@@ -297,6 +300,9 @@ def server_step(
     """
     following: State = {k: a for k, a in state.items() if k.startswith("server/")}
     for key, model in model_of(state).items():
+        if key.startswith(RECEIVED):
+            following[f"model/{key}"] = model
+            continue
         if is_exact(key, model):
             # A view would keep a client's whole file on the disk.
             taken = state.get(_EXACT + key, model) if exact is None else exact(key).copy()

@@ -57,6 +57,7 @@ from fluffle.aggregator.strategies.arithmetic.trajectory import Trajectory, part
 from fluffle.aggregator.strategies.base import Parameters, State, Strategy, Summing, model_of
 from fluffle.aggregator.strategies.methods.fedbuff import FedBuff
 from fluffle.schemas import ClientUpdate, Experiment, Tensors
+from fluffle.schemas.tensors import without_received
 
 #: The gain for s = 0. Its double must stay below pi / 2. Otherwise, a model whose clients reach
 #: their optimum in one training would swing more and more if a_i were not known.
@@ -116,7 +117,7 @@ class Paced(Plain, Summing):
         """Add the updates to the buffer: sum += w a Delta"""
         pace = Pace(*state[_PACE].tolist())
         trajectory = Trajectory.of(state)
-        names = model_of(state).keys()
+        names = without_received(model_of(state)).keys()
         # The trajectory lacks the momentum, which lengthens even the steps of a crooked path. One
         # very stale delta can fill a buffer, so it must not count for a way that is already gone.
         reach = 1 + PUSH if self.has_momentum else 1.0

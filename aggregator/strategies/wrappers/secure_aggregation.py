@@ -52,7 +52,7 @@ from fluffle.schemas.secure_masks import (
 from fluffle.schemas.tables.aggregation import DEFAULT
 from fluffle.schemas.tables.secure_aggregation import STATED_EXAMPLES, run_scale
 from fluffle.schemas.tables.update_steps import Noise
-from fluffle.schemas.tensors import FROZEN, Spec
+from fluffle.schemas.tensors import FROZEN, Spec, without_received
 
 _TOTAL = "buffer/masked/total"
 _SEALS = "buffer/masked/seals"
@@ -111,7 +111,8 @@ class Masked(Wrapper):
         """Returns the state at version 0. Raises: UserError for a model whose values cannot be
         summed.
         """
-        exact = [key for key, array in weights.items() if is_exact(key, array) and key != FROZEN]
+        sent = without_received(weights)
+        exact = [key for key, array in sent.items() if is_exact(key, array) and key != FROZEN]
         if exact:
             raise UserError(
                 f"[secure_aggregation] can only add floating-point numbers, but {exact[0]} of this "

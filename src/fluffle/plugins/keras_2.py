@@ -7,9 +7,9 @@ import re
 from fluffle.base.errors import UserError
 
 KERAS_FILES = (".keras", ".h5", ".hdf5")
-SAVE_ARRAYS = (
-    "Where the model still loads, save its weights with "
-    'np.savez("first.npz", *model.get_weights()), and begin with this file.'
+SAVE_WEIGHTS = (
+    'Where the model still loads, call model.save_weights("first.h5") in Keras 2, or '
+    'model.save_weights("first.weights.h5") in Keras 3, and begin with this file.'
 )
 _MODULES = ("tf_keras.", "tensorflow.python.keras.")
 _IMPORT = (

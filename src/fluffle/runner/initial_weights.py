@@ -26,14 +26,14 @@ from fluffle.base.command_lines import install_command, option
 from fluffle.base.input_files import note_input
 from fluffle.base.logs import as_python_warnings
 from fluffle.plugins import user_code
-from fluffle.plugins.keras_2 import KERAS_FILES, SAVE_ARRAYS
+from fluffle.plugins.keras_2 import KERAS_FILES, SAVE_WEIGHTS
 from fluffle.plugins.registry import default_code_folder
 from fluffle.runner.child_process import Answer, call_in_subprocess
 from fluffle.schemas import Experiment, Plan, Tensors, UserError
 from fluffle.schemas.codec import unpack
 from fluffle.schemas.metadata.table_encoding import ENCODING_SUFFIX, Encoding
 from fluffle.schemas.tables.columns import encoding_of, features_of, with_scales_of
-from fluffle.schemas.tensors import DTYPES, dtype_name, is_float, spec, tensors_sha256
+from fluffle.schemas.tensors import DTYPES, GIVEN, dtype_name, is_float, spec, tensors_sha256
 from fluffle.worker.data.description import Description
 from fluffle.worker.data.description_diff import compare
 from fluffle.worker.engines.model_files import names_adapter
@@ -64,7 +64,8 @@ def initial_weights(path: Path, experiment: Experiment, code: Path | None = None
         or Path(f"{path}.index").exists()
     ):
         raise UserError(
-            f"{option('initial')}: Keras 3 cannot read TensorFlow's format of {path}. {SAVE_ARRAYS}"
+            f"{option('initial')}: Keras 3 cannot read TensorFlow's format of {path}. "
+            f"{SAVE_WEIGHTS}"
         )
     if path.is_dir() and not names_adapter(path):
         raise UserError(
@@ -161,6 +162,7 @@ def conform_to_model(weights: Tensors, experiment: Experiment, code: Path | None
     ours = spec({name: own_array(name, tensor) for name, tensor in first.items()})
     weights = _in_groups_of(first, from_user_arrays(weights, option("initial")))
     as_ours = {}
+    given = {name: weights.pop(name) for name in [*weights] if name.startswith(GIVEN)}
     for name in [*ours, *weights]:
         array = weights.get(name)
         (dtype, shape) = ours.get(name, ("", ()))
@@ -176,7 +178,7 @@ def conform_to_model(weights: Tensors, experiment: Experiment, code: Path | None
             )
         as_ours[name] = as_tensor(name, array.astype(DTYPES[dtype], copy=False))
     check_initial(as_ours)
-    return as_ours
+    return as_ours | given
 
 
 def _in_groups_of(model: Tensors, weights: Tensors) -> Tensors:

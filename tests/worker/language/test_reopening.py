@@ -129,12 +129,8 @@ def test_an_adapter_from_elsewhere_trains_with_a_frozen_a(tiny: Path, tmp_path: 
     theirs = peft.get_peft_model(base_of(tiny), lora_with(task_type="CAUSAL_LM"))
     theirs.save_pretrained(tmp_path / "theirs")
     frozen = {"freeze": ["*lora_A*"]}
-    with pytest.raises(fl.UserError, match=r"PeftModel\.from_pretrained\(base, ADAPTER, is_train"):
-        fl.one_turn(
-            task=task_of(tiny, lora=lora_with()), weights=frozen, initial=tmp_path / "theirs"
-        )
-    model = peft.PeftModel.from_pretrained(base_of(tiny), tmp_path / "theirs", is_trainable=True)
-    run = trained(task_of(model, lora=None), tmp_path / "run", weights=frozen)
+    task = task_of(tiny, lora=lora_with())
+    run = trained(task, tmp_path / "run", weights=frozen, initial=tmp_path / "theirs")
     before = peft.load_peft_weights(str(tmp_path / "theirs"))
     after = peft.load_peft_weights(str(run.folder / "adapter"))
     assert all(torch.equal(after[key], before[key]) == ("lora_A" in key) for key in before)

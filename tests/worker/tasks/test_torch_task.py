@@ -326,8 +326,6 @@ def test_a_run_begins_with_a_state_dict_and_writes_one(tmp_path: Path, said: lis
     other_head = saved | {"5.weight": torch.zeros(9, 64)}
     fl.run(task=task, out=tmp_path / "head", initial=other_head, clients=3, versions=1, **QUICK)
     assert any("5.weight: the task's weight is used" in line for line in said)
-    with pytest.raises(fl.UserError, match=r"0\.weight is frozen"):
-        fl.run(task=task, out=tmp_path / "no", initial=saved, freeze=["0.*"], clients=3, **QUICK)
     torch.save(first.model, tmp_path / "pickled.pt")
     with pytest.raises(fl.UserError, match="cannot read a state_dict"):
         fl.run(task=task, out=tmp_path / "no", initial=tmp_path / "pickled.pt", clients=3, **QUICK)

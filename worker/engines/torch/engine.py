@@ -12,11 +12,12 @@ from numpy.typing import NDArray
 
 from fluffle.schemas import Experiment, Plan, Tensors
 from fluffle.schemas.metadata.provenance import TaskFingerprint
+from fluffle.schemas.tensors import FROZEN, RECEIVED
 from fluffle.worker.checks.clients import check_clients
 from fluffle.worker.engines.interface import IMPORTING, Engine, wrong_framework_error
 from fluffle.worker.engines.model_files import names_adapter
 from fluffle.worker.engines.nvidia_driver import older_torch
-from fluffle.worker.tasks.named_arrays import STATE_DICT_FILES
+from fluffle.worker.tasks.named_arrays import STATE_DICT_FILES, own_arrays
 from fluffle.worker.tasks.registry import load_task, users_code
 from fluffle.worker.tasks.task import Task
 from fluffle.worker.tasks.torch.task import check_torch
@@ -176,9 +177,12 @@ class TorchEngine(Engine):
         return _from_state_dict(plan, path)
 
     def initial_of_arrays(self, plan: Plan, arrays: Mapping[str, Any]) -> InitialWeights:
-        if any(str(name).startswith("trainable/") for name in arrays):
+        if not any(str(name).startswith("trainable/") for name in arrays):
+            return _from_state_dict(plan, arrays)
+        if any(name.startswith((FROZEN, RECEIVED)) for name in arrays):
             return super().initial_of_arrays(plan, arrays)
-        return _from_state_dict(plan, arrays)
+        # The version of a run with a whole model. This run may freeze or keep a part of it.
+        return _from_state_dict(plan, own_arrays(arrays))
 
 
 def _from_state_dict(plan: Plan, source: Path | Mapping[str, Any]) -> InitialWeights:

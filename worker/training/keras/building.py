@@ -7,6 +7,7 @@ import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
+from weakref import WeakKeyDictionary
 
 import keras
 import numpy as np
@@ -14,7 +15,7 @@ import numpy as np
 from fluffle.plugins.keras_2 import refuse_keras_2
 from fluffle.schemas import UserError
 from fluffle.worker.data.nested_arrays import map_structure
-from fluffle.worker.keras_internals import keeping_keras_seed
+from fluffle.worker.keras_internals import keeping_keras_seed, name_counts
 from fluffle.worker.tasks.error_text import quoted
 from fluffle.worker.tasks.keras.losses import named_accuracy
 from fluffle.worker.tasks.task import Task, examples_of, model_function
@@ -23,6 +24,9 @@ from fluffle.worker.type_aliases import Leaf
 #: This lock is held while models are built or traced, because Keras's initialisers use seeds that
 #: the whole process shares.
 BUILDING = threading.RLock()
+#: For each model of a task: the names that Keras has generated for it, and those that it would have
+#: generated in a new process.
+FIRST_NAMES: WeakKeyDictionary[keras.Model, dict[str, str]] = WeakKeyDictionary()
 
 
 @contextmanager
@@ -48,6 +52,7 @@ def new_model(task: Task) -> keras.Model:
 
     Raises: UserError if the model cannot get weights.
     """
+    before = name_counts()
     model = task.model()
     if not isinstance(model, keras.Model):
         refuse_keras_2(model)
@@ -57,7 +62,17 @@ def new_model(task: Task) -> keras.Model:
     if not model.built or not all(layer.built for layer in model.layers):
         with BUILDING:
             _build(task, model)
+    FIRST_NAMES[model] = {
+        numbered(kind, number): numbered(kind, number - before.get(kind, 0))
+        for kind, count in name_counts().items()
+        for number in range(before.get(kind, 0), count)
+    }
     return model
+
+
+def numbered(kind: str, number: int) -> str:
+    """Returns the name that Keras gives a layer, such as ``dense`` or ``dense_1``."""
+    return f"{kind}_{number}" if number else kind
 
 
 def seeded_model(task: Task, seed: int) -> keras.Model:

@@ -8,14 +8,17 @@ from __future__ import annotations
 import logging
 import re
 from collections.abc import Callable, Collection, Mapping
+from contextlib import suppress
 
 import keras
 import numpy as np
 
 from fluffle.base.errors import describe
+from fluffle.schemas import UserError
 from fluffle.schemas.tables.training import WeightsTable
 from fluffle.schemas.tensors import Array, spec
-from fluffle.worker.keras_internals import layers_of
+from fluffle.worker.keras_internals import direct_layers_of, generated_name, layers_of
+from fluffle.worker.training.keras.building import FIRST_NAMES, numbered
 from fluffle.worker.training.keras.variables import payload, weights_of
 from fluffle.worker.training.message_size import check_message_size
 from fluffle.worker.training.weight_selection import Group, WeightSelection, assign_groups
@@ -88,7 +91,12 @@ def check_sent_size(model: keras.Model, travel: WeightSelection | None, copies: 
 
 def groups_of(table: WeightsTable, model: keras.Model) -> Mapping[int, Group]:
     """Returns the group of each weight. Raises: UserError if the patterns do not fit the model."""
-    return assign_groups(table, {path: key for key, path in paths_of(model).items()})
+    try:
+        return assign_groups(table, {path: key for key, path in paths_of(model).items()})
+    except UserError as error:
+        with suppress(UserError):  # a script may have built other models before this one
+            return assign_groups(table, {path: key for key, path in places_of(model).items()})
+        raise error from None
 
 
 def paths_of(model: keras.Model) -> dict[int, str]:
@@ -96,28 +104,61 @@ def paths_of(model: keras.Model) -> dict[int, str]:
     machine.
 
     Keras numbers the names that it generates, and continues these numbers from model to model. In
-    these paths, the numbers start again in each model.
+    these paths, the numbers start again in each model. But layers such as ``Conv2D`` keep a name
+    that they had before ``model()`` was called, because stored runs have this name.
     """
+
+    def in_messages(layer: keras.Layer) -> str:
+        return re.sub(r"(?<=[a-z0-9])(?=[A-Z])", "_", type(layer).__name__).lower()
+
+    names = FIRST_NAMES.get(model, {}) | _renumbered(model, in_messages)
+    parts = {id(v): v.path.split("/") for v in model.weights}
+    inner = {key: one[one[0] == model.name and len(one) > 1 :] for key, one in parts.items()}
+    return _joined(inner, names)
+
+
+def places_of(model: keras.Model) -> dict[int, str]:
+    """Like ``paths_of``, but the same for two models of the same layers, however each was built or
+    loaded. Inner models do not count, so that a backbone's weights are found in a larger model.
+    """
+    parts: dict[int, list[str]] = {}
+
+    def visit(layer: keras.Layer, outer: list[str]) -> None:
+        own = outer if isinstance(layer, keras.Model) else [*outer, layer.name]
+        for inner in direct_layers_of(layer):
+            visit(inner, own)
+        for v in layer.weights:
+            parts.setdefault(id(v), [*own, FIRST_NAMES.get(model, {}).get(v.name, v.name)])
+
+    visit(model, [])
+    return _joined({id(v): parts[id(v)] for v in model.weights}, _renumbered(model, generated_name))
+
+
+def _renumbered(model: keras.Model, kind_of: Callable[[keras.Layer], str]) -> dict[str, str]:
+    """Returns a name that counts from 0 for each layer whose name is its kind and a number."""
     names: dict[str, str] = {}
     counts: dict[str, int] = {}
     for layer in layers_of(model):
-        snake = re.sub(r"(?<=[a-z0-9])(?=[A-Z])", "_", type(layer).__name__).lower()
-        made_up = re.fullmatch(rf"({snake}|sequential|functional|model)(_\d+)?", layer.name)
+        made_up = re.fullmatch(
+            rf"({kind_of(layer)}|sequential|functional|model)(_\d+)?", layer.name
+        )
         if made_up and layer is not model and layer.name not in names:
-            number = counts[made_up[1]] = counts.get(made_up[1], -1) + 1
-            names[layer.name] = f"{made_up[1]}_{number}" if number else made_up[1]
+            counts[made_up[1]] = counts.get(made_up[1], -1) + 1
+            names[layer.name] = numbered(made_up[1], counts[made_up[1]])
+    return names
+
+
+def _joined(parts_by_weight: Mapping[int, list[str]], names: Mapping[str, str]) -> dict[int, str]:
     found: dict[int, str] = {}
     taken: set[str] = set()
-    for v in model.weights:
-        parts = v.path.split("/")
-        parts = parts[1:] if parts[0] == model.name and len(parts) > 1 else parts
+    for key, parts in parts_by_weight.items():
         path = "/".join(re.sub(r"[^A-Za-z0-9_.-]", "_", names.get(p, p)) for p in parts)
         number = 1
         unique = path
         while unique in taken:
             unique = f"{path}.{number}"
             number = number + 1
-        found[id(v)] = unique
+        found[key] = unique
         taken.add(unique)
     return found
 

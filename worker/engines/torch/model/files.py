@@ -33,15 +33,6 @@ _log = logging.getLogger(__name__)
 _OTHERS = f"{TRAINED}.safetensors"
 #: The keys under which training scripts usually keep the ``state_dict`` in a checkpoint.
 _IN_CHECKPOINT = ("state_dict", "model_state_dict", "model")
-#: How the refusal of a weight that is not sent ends.
-_OF_STATE_DICT = (
-    "with model(), where it has other values. Load the weights in model(), or remove this key "
-    "from the file."
-)
-_OF_ADAPTER = (
-    "anew, with other values than the adapter has. Instead of initial and lora=, give the task "
-    "the model PeftModel.from_pretrained(base, ADAPTER, is_trainable=True)."
-)
 
 
 def load_weights(plan: Plan, sent: Tensors, state: Tensors | None) -> ModuleWeights:
@@ -68,13 +59,13 @@ def save_trained(weights: ModuleWeights, state: Tensors | None, folder: Path, pr
 
 
 def _trained_state(weights: ModuleWeights) -> dict[str, torch.Tensor]:
-    """Returns the part of the ``state_dict`` that is not frozen, without unchanged buffers."""
-    now = weights.read()
+    """Returns the trained weights, and the others that differ from those of the task's model."""
+    first = weights.first
     names = {
         name
-        for name, group in weights.groups.items()
-        if group != "freeze"
-        if name.startswith("trainable/") or not np.array_equal(now[name], weights.first[name])
+        for name, now in weights.read().items()
+        if name.startswith("trainable/")
+        or not (now is first[name] or np.array_equal(now, first[name]))
     }
     state = weights.model.state_dict()
     return {key: one for key, one in state.items() if weights.names.get(key) in names}
@@ -147,9 +138,7 @@ def initial_from_file(plan: Plan, source: Path | Mapping[str, Any]) -> InitialWe
         state, said = peft_adapters.as_state_dict(model, given, file)
         if file is not None and is_folder and file.with_name(_OTHERS).exists():
             state |= _read(file.with_name(_OTHERS))
-        found = _match_weights(
-            plan, weights, copied_arrays(state, "the adapter"), False, _OF_ADAPTER
-        )
+        found = _match_weights(plan, weights, copied_arrays(state, "the adapter"), False)
         return InitialWeights(found.tensors, [*said, *found.said])
     if is_folder:
         raise UserError(
@@ -157,32 +146,26 @@ def initial_from_file(plan: Plan, source: Path | Mapping[str, Any]) -> InitialWe
             "same LoRA, or merge the adapter into the model."
         )
     is_whole = file is None or not file.stem.endswith(TRAINED)
-    return _match_weights(plan, weights, theirs, is_whole, _OF_STATE_DICT)
+    return _match_weights(plan, weights, theirs, is_whole)
 
 
 def _match_weights(
-    plan: Plan, weights: ModuleWeights, theirs: Tensors, is_whole: bool, remedy: str
+    plan: Plan, weights: ModuleWeights, theirs: Tensors, is_whole: bool
 ) -> InitialWeights:
     """is_whole: whether ``theirs`` should have the frozen weights and the buffers, too."""
-    whole = dict(weights.first)
-    taken = set()
+    taken: Tensors = {}
     reasons: dict[str, str] = {}
     for key, name in weights.names.items():
         if not (is_whole or key in theirs or name.startswith("trainable/")):
             continue
-        ours = own_array(name, whole[name])
+        ours = own_array(name, weights.first[name])
         if why := why_incompatible(theirs.get(key), ours, "the state_dict"):
             reasons.setdefault(name, f"{key}: the task's weight is used, because {why}")
             continue
-        taken.add(name)
-        array = as_tensor(name, theirs[key].astype(ours.dtype))
-        if weights.groups[name] in ("send", "receive"):
-            whole[name] = array
-        elif not np.array_equal(array, whole[name]):
-            kind = "frozen" if weights.groups[name] == "freeze" else "kept by the clients"
-            raise UserError(f"{key} is {kind}, so every worker builds it {remedy}")
+        taken[name] = as_tensor(name, theirs[key].astype(ours.dtype))
     said = [reason for name, reason in reasons.items() if name not in taken]
-    if not any(name.startswith("trainable/") for name in taken):
+    # A frozen backbone may be all that a file should give.
+    if not any(name.startswith("trainable/") or taken[name].ndim > 1 for name in taken):
         first = next(iter(theirs), "nothing")
         why = next((one for name, one in reasons.items() if name.startswith("trainable/")), said[0])
         raise UserError(
@@ -191,7 +174,7 @@ def _match_weights(
         )
     unknown = [key for key in theirs if key not in weights.names]
     said += [f"{key}: ignored, because the task has no such weight" for key in unknown]
-    return InitialWeights(weights.travel.outward(whole), said)
+    return InitialWeights(weights.travel.beginning_with(taken), said)
 
 
 def _read(path: Path) -> Any:

@@ -24,7 +24,7 @@ from torch import nn
 from fluffle.base.global_random import temporary_seed
 from fluffle.schemas import Plan, Tensors, UserError
 from fluffle.schemas.tables.training import WeightsTable
-from fluffle.schemas.tensors import DTYPES, is_bounded, spec, spec_mismatch
+from fluffle.schemas.tensors import DTYPES, Array, is_bounded, spec, spec_mismatch
 from fluffle.worker.engines.torch.data.batches import TorchBatches
 from fluffle.worker.engines.torch.device import selection
 from fluffle.worker.engines.torch.device.error_hints import remedy_for
@@ -249,6 +249,17 @@ class ModuleWeights:
         self.forget_batches()
         changing = self._changing()
         assign([*changing.values()], [own_array(name, whole[name]) for name in changing])
+        for name, array in self._constant.items():
+            if not (whole[name] is array or np.array_equal(whole[name], array)):
+                self._replace_frozen(name, whole[name])
+
+    def _replace_frozen(self, name: str, array: Array) -> None:
+        """The old memory stays as it is, because the user's model and ``first`` may share it."""
+        place = self._places[name]
+        place.tensor.data = torch.empty_like(place.tensor)
+        assign([place.tensor], [own_array(name, array)])
+        self._constant[name] = array if array is self.first[name] else array.copy()
+        self._checksums |= _checksums(self.model, [*self._checksums.keys() & {place.key}])
 
     def forget_batches(self) -> None:
         """Reset what the layers keep beside the ``state_dict``, also their mode."""
