@@ -223,12 +223,15 @@ def test_more_seeds_of_an_earlier_sweep_use_its_strategy(tmp_path):
     assert used == ["fedbuff"] * 4
 
 
-def test_a_sweep_of_rounds_and_the_default_keeps_the_defaults_of_both(tmp_path, monkeypatch):
+def test_a_sweep_of_rounds_and_the_default_keeps_the_defaults_of_both(tmp_path):
     settings = {"task": Heights, "clients": 4, "versions": 2, "out": tmp_path, "progress": False}
     modes = {"mode": ["cohort", "concurrent"]}
-    with monkeypatch.context() as earlier:  # the defaults of 0.3.0
-        earlier.setattr("fluffle.schemas.tables.aggregation.DEFAULT", "paced")
-        fl.sweep({"aggregation": {"deadline_s": 10.0}}, modes, seeds=1, **settings)
+    fl.sweep({}, modes, seeds=1, **settings)
+    plan = json.loads((tmp_path / "sweep.json").read_text())
+    for run, strategy in zip(plan["runs"], ("fedbuff", "paced"), strict=True):  # as in 0.3.0
+        run["experiment"]["aggregation"] = {"strategy": strategy, "deadline_s": 10.0}
+        shutil.rmtree(tmp_path / run["folder"])
+    (tmp_path / "sweep.json").write_text(json.dumps(plan))
     fl.sweep({}, modes, seeds=2, **settings)
     runs = json.loads((tmp_path / "sweep.json").read_text())["runs"]
     tables = [fl.load(tmp_path / run["folder"]).experiment.aggregation for run in runs]
@@ -251,7 +254,7 @@ def test_each_strategy_of_a_sweep_keeps_its_own_defaults(tmp_path):
     tables = [fl.load(folder).experiment.aggregation for folder in tmp_path.glob("*seed=*")]
     assert len(tables) == 6
     assert {(t.strategy, getattr(t, "formula", None), t.deadline_s) for t in tables} == {
-        ("balanced", 2, None),
+        ("balanced", 6, None),
         ("paced", 1, None),
         ("fedbuff", None, 10.0),
     }

@@ -467,50 +467,8 @@ def on_trail(trail, version):
 
 
 def balanced(table, model, buffer, memory):
-    """x <- x + eta sum_i p_i a_i Delta_i + sum_buffer c_i (a_i Delta_i - a'_i Delta'_i)"""
-    if table.get("formula", 1) == 1:
-        return balanced_of_0_4(table, model, buffer, memory)
-    if table["formula"] == 4:
-        return balanced_with_momentum(table, model, buffer, memory)
-    keys = [key for key in model if key.startswith("trainable/")]
-    x = [v for key in keys for v in model[key]]
-    trail, last = memory.setdefault("trail", {}), memory.setdefault("last", {})
-    t = len(trail)
-    trail[t] = x
-    earlier = dict(last)
-    last |= {u["client"]: {**u, "base": on_trail(trail, t - u["staleness"])} for u in buffer}
-    n = sum(u["examples"] for u in last.values())
-
-    def ahead(u):
-        delta = [d for key in keys for d in u["sent"][key]]
-        gone = sum((a - b) * d for a, b, d in zip(x, u["base"], delta, strict=True))
-        return min(1, max(0, 1 - gone / sum(d * d for d in delta)))
-
-    def age(u):
-        period = max(u["staleness"] + 1, len(last) / len(buffer))
-        return max(u["staleness"] + (period + 1) / 2, CLIENTS / len(buffer))
-
-    delay = sum(u["examples"] / n * age(u) ** 0.5 for u in last.values()) ** 2
-    first, second = (on_trail(trail, t - laps * delay) for laps in (2, 1))
-    gain = 2
-    if first != second:
-        a, b = math.dist(first, second), math.dist(second, x)
-        gain = 1 + 2 * max(0, (math.dist(first, x) ** 2 - a * a - b * b) / (2 * a * b)) ** 3
-    eta = min(1, gain / delay)
-    terms = [(eta * u["examples"] / n * ahead(u), u) for u in last.values()]
-    for new in (last[u["client"]] for u in buffer):
-        c = len(last) / CLIENTS * new["examples"] / n * (1 - eta) / 2
-        terms.append((c * ahead(new), new))
-        if old := earlier.get(new["client"]):
-            terms.append((-c * ahead(old), old))
-
-    def fresh(u):
-        length = math.hypot(*(d for key in keys for d in u["sent"][key]))
-        fades = table.get("running_statistics") == "fresh"
-        return 1 / (1 + (math.dist(x, u["base"]) / length) ** 8) if fades else 1
-
-    weighted = [{**u, "examples": u["examples"] * fresh(u)} for u in last.values()]
-    return moved(table, model, weighted, terms)
+    """In cohorts: x <- x + sum_k n_k Delta_k / sum_k n_k"""
+    return fedopt({**table, "weighting": "examples"}, model, buffer, memory)
 
 
 def trained_values(tensors):
@@ -562,105 +520,6 @@ class Momentum:
             point += minus(minus(rounded(following[key], dtype), model[key]), pushed)
         self.trail[len(self.trail)] = [a + b for a, b in zip(self.ago(0), point, strict=True)]
         return following
-
-
-def balanced_with_momentum(table, model, buffer, memory):
-    momentum = memory.setdefault("momentum", Momentum(model))
-    last = memory.setdefault("last", {})
-    t, x = max(momentum.trail), momentum.ago(0)
-    earlier = dict(last)
-    last |= {u["client"]: {**u, "t": t, "base": momentum.ago(u["staleness"])} for u in buffer}
-    n = sum(u["examples"] for u in last.values())
-
-    def ahead(u):
-        delta = trained_values(u["sent"])
-        return min(1, max(0, 1 - inner(minus(x, u["base"]), delta) / inner(delta, delta)))
-
-    def period(u):
-        return max(u["staleness"] + 1, len(last) / len(buffer))
-
-    def age(u):
-        return max(u["staleness"] + (period(u) + 1) / 2, CLIENTS / len(buffer))
-
-    lap = sum(u["examples"] / n * age(u) ** 0.5 for u in last.values()) ** 2
-    overdue = sum(u["examples"] for u in last.values() if t - u["t"] > 2 * max(period(u), lap))
-    s = momentum.straightness(lap)
-    eta = min(1, (1 + s) / lap)
-    terms = [(eta * u["examples"] / n * ahead(u), u) for u in last.values()]
-    for new in (last[u["client"]] for u in buffer):
-        c = len(last) / CLIENTS * new["examples"] / n * (1 - eta) * (1 / 2 + s / 4)
-        terms.append((c * ahead(new), new))
-        if old := earlier.get(new["client"]):
-            terms.append((-c * ahead(old), old))
-    clients = n * n / sum(u["examples"] ** 2 for u in last.values())
-    stepped = moved(table, model, list(last.values()), terms)
-    presence = max(0, 1 - 2 * overdue / n)
-    return momentum.moved(model, stepped, 0.4 * presence, lap, presence * s, clients)
-
-
-def balanced_of_0_4(table, model, buffer, memory):
-    """x <- x + eta sum_i p_i a_i Delta_i + sum_buffer c_i (a_i Delta_i - a'_i Delta'_i), in a story
-    whose clients answer in turn, with deltas of usual lengths.
-    """
-    keys = [key for key in model if key.startswith("trainable/")]
-    x = [v for key in keys for v in model[key]]
-    p = memory.setdefault("course", {"t": 0, "E": 0, "lap": 0, "gain": 3, "trail": {}, "last": {}})
-    p["trail"][p["t"]] = x
-    earlier = dict(p["last"])
-    for u in buffer:
-        period = u["staleness"] + 1
-        if old := earlier.get(u["client"]):
-            period = max(period, min(p["t"] - old["t"], 4 * old["period"]), 0.7 * old["period"])
-        base = on_trail(p["trail"], p["t"] - u["staleness"])
-        p["last"][u["client"]] = {**u, "t": p["t"], "E": p["E"], "period": period, "base": base}
-    last = list(p["last"].values())
-    n = sum(u["examples"] for u in last)
-
-    def ahead(u):
-        delta = [d for key in keys for d in u["sent"][key]]
-        gone = sum((a - b) * d for a, b, d in zip(x, u["base"], delta, strict=True))
-        return min(1, max(0, 1 - gone / sum(d * d for d in delta)))
-
-    def age(u):
-        uncorrected = max(0, 1 - 0.3 * n / (u["examples"] * p["gain"]))
-        lag = u["staleness"] + 0.5 + uncorrected * (u["period"] - 1) / 2
-        return max(lag, min(u["period"], CLIENTS / len(buffer)))
-
-    at_first = min((CLIENTS - len(last)) / len(buffer), CLIENTS / (p["t"] + 1))
-    mean_age = sum(u["examples"] / n * age(u) for u in last)
-    deviation = math.sqrt(sum(u["examples"] / n * (age(u) - mean_age) ** 2 for u in last))
-    delay = max(mean_age, at_first)
-    if any(2 * u["examples"] > n for u in buffer if u["client"] not in earlier):
-        p["gain"], p["lap"] = 3, 0
-    elif p["lap"] >= delay:
-        first, second = (on_trail(p["trail"], p["t"] - laps * p["lap"]) for laps in (2, 1))
-        if first != second:
-            a, b = math.dist(first, second), math.dist(second, x)
-            cosine = (math.dist(first, x) ** 2 - a * a - b * b) / (2 * a * b)
-            p["gain"] = min(3, max(1, p["gain"] * (1 + (cosine - 0.3) / 2)))
-        p["lap"] = 0
-    p["gain"] = min(p["gain"], 1.8 + 1.5 * deviation / mean_age)
-    eta = min(1, p["gain"] / delay)
-    terms = [(eta * u["examples"] / n * ahead(u), u) for u in last]
-    for new in (p["last"][u["client"]] for u in buffer if u["client"] in earlier):
-        old = earlier[new["client"]]
-        c = min(0.3, new["examples"] / n * max(0, p["E"] - old["E"] - eta))
-        terms += [(c * ahead(new), new), (-c * ahead(old), old)]
-    p["t"] += 1
-    p["lap"] += 1
-    p["E"] += eta
-    return moved(table, model, last, terms)
-
-
-def moved(table, model, last, terms):
-    following = {}
-    for key, values in model.items():
-        if key.startswith("non_trainable/"):
-            following[key] = mean_values(table, last, [u["examples"] for u in last], key)
-        else:
-            total = sum_of_deltas(table, [u for _, u in terms], [f for f, _ in terms], key)
-            following[key] = [v + d for v, d in zip(values, total, strict=True)]
-    return following
 
 
 def paced(table, model, buffer, memory):
@@ -811,8 +670,6 @@ def story(name, table, arrivals, bad=(), mode=None):
                 "mifa",
             ):  # with 5 clients of 10, one twice in a buffer at times
                 update["client"] = str(rng.randrange(5))
-            if table["strategy"] == "balanced":
-                update["client"] = str(sum("update" in event for event in events) % 5)
             events.append({"update": {**update, "tensors": sent}})
             if table["strategy"] == "ringmaster" and staleness >= table["delay_threshold"]:
                 continue
@@ -881,11 +738,8 @@ def main():
         story(f"fedbuff-{name}", table, BUFFERS)
     table = {"strategy": "ringmaster", "delay_threshold": 3, "server_learning_rate": 0.5}
     story("paced", {"strategy": "paced"}, [*BUFFERS, *BUFFERS, *BUFFERS, [20, 1, 2], *BUFFERS])
-    story("balanced", {"strategy": "balanced"}, BUFFERS * 4)
-    story("balanced-2", {"strategy": "balanced", "formula": 2}, BUFFERS * 2)
-    fading = {"strategy": "balanced", "formula": 2, "running_statistics": "fresh"}
-    story("balanced-fresh", fading, BUFFERS * 2)
-    story("balanced-4", {"strategy": "balanced", "formula": 4}, BUFFERS * 3)
+    table_of_cohorts = {"strategy": "balanced", "server_learning_rate": 0.8}
+    story("balanced", table_of_cohorts, SYNCHRONOUS, mode="cohort")
     story("paced-2", {"strategy": "paced", "formula": 2}, BUFFERS * 3)
     story("ringmaster", table, THRESHOLD)
     story("rennala", {"strategy": "rennala", "server_learning_rate": 0.5}, IGNORED)
