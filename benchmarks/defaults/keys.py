@@ -101,7 +101,7 @@ def distance(seed: int) -> tuple[float, dict]:
     with TemporaryDirectory() as folder:
         run = fl.run(task=Shops, out=Path(folder, "run"), **fixed, **keys)
         later = range(versions // 2 + 1, versions + 1)
-        end = np.mean([[*run.weights(version).values()][0] for version in later], 0)
+        end = np.mean([run.weights(version)["trainable/w"] for version in later], 0)
     sizes = np.ones(len(task.sizes)) if "privacy.clip_norm" in keys else task.sizes
     expected = task.fedavg(sizes)
     usual = np.average(np.square(task.optima - expected).sum(1), weights=sizes) ** 0.5

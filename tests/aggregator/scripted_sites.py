@@ -64,7 +64,7 @@ class SiteFederation(Federation):
         **headers: int,
     ) -> None:
         """The site sends an update, by default for the version that it has received last."""
-        base = self.coordinator.published if base is None else base
+        base = self.coordinator.version if base is None else base
         update = ClientUpdate(
             run=self.coordinator.run,
             update_id=site_update_id("run", site, base, attempt),
@@ -84,7 +84,7 @@ class SiteFederation(Federation):
         self.settle()
         coordinator = self.coordinator
         is_full = coordinator.buffer.size >= self.experiment.quorum
-        has_version = is_full or coordinator.published < coordinator.version
+        has_version = is_full or coordinator.version < coordinator.version
         # A round waits for all answers of this moment.
         if has_version and self.service.call_at == nextafter(self.now, inf):
             self.now = self.service.call_at

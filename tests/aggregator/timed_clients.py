@@ -76,7 +76,7 @@ class TimedClients:
         self._take(answer)
 
     def _take(self, answer: list[Any]) -> None:
-        version = self.coordinator.published
+        version = self.coordinator.version
         for effect in answer:
             match effect:
                 case effects.Publish(model):
@@ -101,7 +101,7 @@ class TimedClients:
             update_id=update_id,
             client=name,
             turn=turn,
-            base_version=self.coordinator.published,
+            base_version=self.coordinator.version,
             worker=name,
             sends="delta",
             examples=10,

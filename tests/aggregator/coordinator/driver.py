@@ -56,7 +56,7 @@ class Driver:
             "update_id": turn.assignment_id,
             "client": turn.client,
             "turn": turn.turn,
-            "base_version": self.coordinator.published,
+            "base_version": self.coordinator.version,
             "worker": "w",
             "sends": make_strategy(self.experiment).sends,
             "examples": 10,

@@ -9,7 +9,7 @@ from tests.aggregator.scripted_sites import SiteFederation
 
 def train_round(run, seconds):
     """The quick site answers at once, and the slow one after this time."""
-    base = run.coordinator.published
+    base = run.coordinator.version
     run.train("quick")
     for _ in range(seconds // 5):
         run.wait(5)
