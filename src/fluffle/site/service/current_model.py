@@ -78,6 +78,8 @@ class Version:
     state: Tensors | None = None
     #: The metrics on the present rows: on all (False), and on the recent ones (True).
     measured: dict[bool, Mapping[str, float]] = field(default_factory=dict)
+    #: The least by which another version was clearly worse on these rows. It saves further tests.
+    clear_loss: float = math.inf
 
     def metrics_on(self, trainer: TrainerProxy, rows: Rows | None) -> Mapping[str, float]:
         """Measure the model that the files have. rows: None stands for all."""
@@ -107,7 +109,7 @@ class CurrentModel:
         self._recent = recent
         self._lost = 0.0
         if self._in_use is not None:
-            self._in_use.measured.clear()
+            self._in_use = replace(self._in_use, measured={}, clear_loss=math.inf)
 
     def judge(self, trainer: TrainerProxy, new: Version, measured: HeldOut) -> Verdict:
         """Use this version from now on, unless it is clearly worse. measured: its results on all
@@ -204,7 +206,8 @@ class CurrentModel:
         lost = max(0.0, self._lost + after - before) if math.isfinite(before) else 0.0
         is_worse = not math.isfinite(after) or lost > _SLIGHTLY * abs(before)
         rows = np.arange(examples, dtype=np.int32) if rows is None else rows
-        if is_worse and 0 < lost <= _GROSSLY * abs(before) and len(rows) >= _GROUPS:
+        is_doubtful = 0 < lost < min(_GROSSLY * abs(before), old.clear_loss)
+        if is_worse and is_doubtful and len(rows) >= _GROUPS:
             with suppress(TaskFailed):
                 differences = [
                     loss(new.metrics_on(trainer, group)) - loss(old.metrics_on(trainer, group))
@@ -214,6 +217,7 @@ class CurrentModel:
         if not is_worse:
             self._lost = lost
             return ""
+        old.clear_loss = min(old.clear_loss, lost) if math.isfinite(after) else old.clear_loss
         values = [metric_text(by.name, by.score(-one)) for one in (after, before)]
         other = "the model in use" if old.run_id else "an untrained model"
         count = f"{len(rows):,} recent" if len(rows) else "the"
