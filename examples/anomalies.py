@@ -1,6 +1,6 @@
 """Anomaly detection: an autoencoder learns normal rows, and its error finds the attacks.
 
-fluffle run examples/anomalies.py:Traffic --set clients=4 --set versions=30 --set learning_rate=0.01
+fluffle run examples/anomalies.py:Traffic --set clients=4 --set versions=24 --set learning_rate=0.01
 
 It needs the extra torch. The labels serve only the AUC: no client has or needs an attack.
 """
