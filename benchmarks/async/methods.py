@@ -92,8 +92,7 @@ def one_by_one(strategy: str, more: Callable[[int], Settings]) -> Callable[[int]
 
 def untuned(in_flight: int) -> Settings:
     """Returns the settings of a run that names no strategy and no quorum."""
-    quorum = max(3, in_flight // 5)
-    return {"participation.concurrency": in_flight, "experiment.versions": MAX_UPDATES // quorum}
+    return {"participation.concurrency": in_flight, "experiment.versions": MAX_UPDATES // in_flight}
 
 
 #: Fluffle's default has no search of its own. Its clients have the learning rate of FedAvg.

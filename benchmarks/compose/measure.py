@@ -33,6 +33,7 @@ def write_project(folder: Path, task: str, versions: int, wheels: Path | None) -
     for name in ("pictures.py", task.partition(":")[0]):
         shutil.copyfile(HERE / name, folder / name)
     keys = f'experiment.versions = {versions}\ntask.name = "{task}"\ntask.clients = 10\n'
+    keys += "aggregation.quorum = 3\n"
     (folder / "experiment.toml").write_text(keys)
     if "torch" in task:
         (folder / "requirements.txt").write_text("torch==2.13.0\nsafetensors\n")

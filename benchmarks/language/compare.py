@@ -20,7 +20,7 @@ DELAYS_S = [10.0] * 6 + [40.0] * 2
 BATCH = 4
 TEST_TEXTS = 6
 VARIANTS = {
-    "default": {"versions": 16},
+    "default": {"versions": 8},
     "rounds": {"versions": 6, "mode": "cohort", "strategy": "fedavg"},
 }
 

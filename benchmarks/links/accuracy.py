@@ -83,10 +83,10 @@ class Recipe(NamedTuple):
 
 
 RECIPES = {
-    "mlp": Recipe(perceptron, "sgd", 0.05, examples=3000, versions=24),
-    "cnn": Recipe(cnn, "adam", 0.001, examples=3000, versions=40),
-    "resnet": Recipe(resnet, "adam", 0.001, examples=1000, versions=16),
-    "lora": Recipe(lora, "adam", 0.001, examples=1000, versions=20),
+    "mlp": Recipe(perceptron, "sgd", 0.05, examples=3000, versions=18),
+    "cnn": Recipe(cnn, "adam", 0.001, examples=3000, versions=30),
+    "resnet": Recipe(resnet, "adam", 0.001, examples=1000, versions=12),
+    "lora": Recipe(lora, "adam", 0.001, examples=1000, versions=15),
 }
 
 

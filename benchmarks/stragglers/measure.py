@@ -22,7 +22,7 @@ EXPERIMENT = ROOT / "experiments" / "stragglers.toml"
 SEEDS = (42, 43, 44)
 TARGET = 95
 DEFAULT = {
-    "experiment": {"versions": 1000},
+    "experiment": {"versions": 200},
     "aggregation": {"strategy": None, "quorum": None, "deadline_s": None},
 }
 ROUNDS = {
