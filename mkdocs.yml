@@ -53,6 +53,7 @@ nav:
       - tutorial/3-own-method.md
       - tutorial/4-rabbitmq.md
       - tutorial/5-sites.md
+      - tutorial/6-machines.md
   - For researchers:
       - Concepts: concepts.md
       - Simulate: simulate.md

@@ -22,6 +22,7 @@ from fluffle.aggregator.coordinator.lora_ranks import pad_to_full_rank
 from fluffle.aggregator.coordinator.norms import all_finite, norms_of
 from fluffle.aggregator.coordinator.outliers import OutlierDetector
 from fluffle.aggregator.coordinator.rejection_groups import UNUSED
+from fluffle.aggregator.coordinator.site_columns import SiteColumns
 from fluffle.aggregator.coordinator.turns import Turns
 from fluffle.aggregator.strategies.extras import with_extras
 from fluffle.base.checkpoint_fields import saved_fields
@@ -136,6 +137,9 @@ class UpdateAdmission:
         known = [*chain(checkpoint.firsts, *checkpoint.recent, checkpoint.buffered)]
         known = [record for record in known if is_site(record.client)]
         self.changes = DataChanges(checkpoint, known)
+        self.columns = SiteColumns(
+            experiment.residents, chain(*checkpoint.recent, checkpoint.buffered)
+        )
         self._drift = Drift(experiment, self.outliers, self.changes, known)
         # The order of arrival must not decide in a deterministic cohort, nor under [privacy].
         self._compares_in_buffer = not (experiment.aggregation.deterministic or experiment.privacy)
@@ -191,6 +195,7 @@ class UpdateAdmission:
                 return "too_long"
         if is_site(update.client):
             self._drift.count(record)
+            self.columns.count(record)
             self.residents[update.client] = update.base_version
             del self._too_long[update.client]
         return AdmittedUpdate(update, record)
@@ -256,6 +261,8 @@ class UpdateAdmission:
             return "forged"
         if update.sends != rules.sends:
             return "wrong_kind"
+        if self.columns.misfit(update):
+            return "other_columns"
         if update.examples < 1:
             return "no_examples"
         if update.examples > self.outliers.most_examples():

@@ -15,6 +15,7 @@ OF_THEIR_TIME = (UNUSED, "late", "too_stale", "superseded", "repeated", "in_buff
 OF_THE_TRAINING = (
     "wrong_kind",
     "wrong_shape",
+    "other_columns",
     "no_examples",
     "too_many_examples",
     "too_long",

@@ -92,13 +92,20 @@ def delete_buffered(db: sqlite3.Connection) -> None:
 
 
 def _select(db: sqlite3.Connection, where: str, *parameters: object) -> list[UpdateRecord]:
-    """The records have no optional facts, because no decision depends on these."""
-    columns = ", ".join(COLUMNS.values())
+    """Of the optional facts, the records have only ``columns``, which admission compares."""
+    facts = "NULL"
+    if has_table(db, "optional_facts"):
+        facts = (
+            "(SELECT facts FROM optional_facts"
+            " WHERE update_id = updates.update_id AND facts LIKE '%columns%')"
+        )
+    query = f"SELECT {', '.join(COLUMNS.values())}, {facts} FROM updates WHERE {where}"
     records = []
-    for row in db.execute(f"SELECT {columns} FROM updates WHERE {where}", parameters).fetchall():
-        values = dict(zip(COLUMNS, row, strict=True))
+    for *row, told in db.execute(query, parameters).fetchall():
+        values = dict(zip(COLUMNS, row, strict=True)) | dict.fromkeys(update_facts.OPTIONAL)
         values |= {name: json.loads(values[name]) for name in _JSON}
-        records.append(UpdateRecord.unchecked(values | dict.fromkeys(update_facts.OPTIONAL)))
+        values["columns"] = update_facts.from_json(told).get("columns")
+        records.append(UpdateRecord.unchecked(values))
     return records
 
 

@@ -14,7 +14,7 @@ from pika.exceptions import ChannelClosedByBroker
 from fluffle.broker.rabbitmq.amqp.connection import Link
 from fluffle.broker.rabbitmq.amqp.consumer import Consumer
 from fluffle.broker.rabbitmq.amqp.message_properties import properties
-from fluffle.broker.rabbitmq.amqp.robust_channel import ACCESS_REFUSED, NOT_FOUND, RobustChannel
+from fluffle.broker.rabbitmq.amqp.robust_channel import ACCESS_REFUSED, RobustChannel
 from fluffle.broker.topology import Topology
 from fluffle.broker.transport import Envelope
 from fluffle.schemas import DecodeError
@@ -89,9 +89,7 @@ class ReplyReceiver(Consumer):
         super().lost(error)
 
     def broken(self, channel: Channel, error: ChannelClosedByBroker) -> bool:
-        """Without the exchange, stay closed until the next message is sent."""
-        if error.reply_code not in (ACCESS_REFUSED, NOT_FOUND):
-            return False
+        """Without the exchange, a right or room for a queue, stay closed until the next message."""
         self.close()
         self._settled()
         return True

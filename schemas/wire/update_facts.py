@@ -20,6 +20,7 @@ from fluffle.schemas.wire.field_types import (
     Name,
     Seconds,
     Strict,
+    Text,
 )
 
 
@@ -79,6 +80,8 @@ class OptionalFacts(Strict):
     data_edition: Count | None = None
     #: The version in the site's model file, after the site has judged ``base_version``.
     version_in_use: Count | None = None
+    #: The inputs that a site has taken from its file's header, if the task names none.
+    columns: Text | None = None
 
     def optional_facts(self) -> dict[str, Any]:
         """Returns the optional facts that have a value, by name."""

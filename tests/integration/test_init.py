@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import json
+import os
 import shlex
 import subprocess
 import sys
@@ -11,10 +12,12 @@ from pathlib import Path
 from urllib.parse import urlsplit
 
 import pytest
+import yaml
 
 from fluffle.commands.init import KINDS
+from fluffle.config.experiment_file import load_experiment
 from tests.cli import says
-from tests.docs import example
+from tests.docs import ROOT, example
 from tests.integration.endings import refused
 from tests.integration.processes import Start, verified, wait_until
 from tests.node import Node
@@ -131,6 +134,29 @@ def commands(readme: Path) -> list[list[str]]:
     text = readme.read_text().split("## Write your own formula")[0].split("## With real sites")[0]
     lines = [line for line in text.splitlines() if line.startswith("fluffle ")]
     return [shlex.split(line)[1:] for line in lines if not line.startswith("fluffle report")]
+
+
+@pytest.mark.slow
+def test_the_machines_get_a_user_each_and_keep_their_secrets(tmp_path: Path) -> None:
+    project = tmp_path / "shops"
+    says("init", project, "--kind", "machines")
+    assert f"CLONE='{ROOT}'" in (project / ".env").read_text()
+    services = yaml.safe_load((project / "compose.yaml").read_text())["services"]
+    residents = load_experiment(project / "experiment.toml").residents
+    assert [name for name, one in services.items() if "profiles" in one] == [*residents]
+
+    def made(centre: str) -> list[tuple[str, str]]:
+        path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
+        settings = os.environ | {"CENTRE": centre, "PATH": path}
+        subprocess.run([sys.executable, "make_users.py"], cwd=project, env=settings, check=True)
+        folders = [project / "machines" / name for name in residents]
+        return [((f / "password").read_text(), (f / "broker.pem").read_text()) for f in folders]
+
+    first = made("localhost")
+    assert len({password for password, _ in first}) == 3
+    assert made("localhost") == first
+    for before, after in zip(first, made("192.0.2.1"), strict=True):
+        assert (before[0] == after[0], before[1] == after[1]) == (True, False)
 
 
 def test_its_task_is_under_forty_lines(start: Start, tmp_path: Path) -> None:

@@ -30,8 +30,6 @@ NODE = ROOT / ".venv" / "node"
 SCHEMA = json.loads(text_of("docs/reference/messages.schema.json"))
 ROUNDS = """
 experiment.versions = 3
-task.clients = 0
-evaluation.every_updates = 0
 participation = {residents = ["north", "south"], mode = "cohort"}
 aggregation = {strategy = "fedavg", deadline_s = 600.0, keep_updates = true}
 """

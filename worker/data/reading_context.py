@@ -5,7 +5,7 @@ Users call readers as plain functions, so one context variable leads to this val
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from pathlib import Path
@@ -22,6 +22,9 @@ class ReadingContext(NamedTuple):
     at_site: bool = False
     #: The task must also name its classes and columns.
     among_sites: bool = False
+    #: If the aggregator compares this site's columns with the others', the task need not name
+    #: them. This list gets the columns of each table that is read so.
+    taken_columns: list[str] | None = None
     #: While a site computes statistics: gets the tables whose encoding still lacks values.
     unfinished: list[RawTable] | None = None
     #: An organiser looks for the encoding of the sites, and has none of their files.
@@ -99,11 +102,19 @@ def check_declared(what: str, example: str, given: object, source: object) -> No
 
     what: "classes" or "columns". given: the names in the task, or None.
     """
-    if given is None and (_CONTEXT.get().among_sites or reads_by_patient()):
+    context = _CONTEXT.get()
+    is_compared = what == "columns" and context.taken_columns is not None
+    if given is None and ((context.among_sites and not is_compared) or reads_by_patient()):
         raise UserError(
             f"{source}: all sites must have the same {what} in the same order. Their files can "
             f"differ, so write {example} into the task file of every site."
         )
+
+
+def note_taken_columns(names: Iterable[str]) -> None:
+    """Note the features that a reader has taken from a file's header."""
+    if (taken := _CONTEXT.get().taken_columns) is not None:
+        taken += [name for name in names if name not in taken]
 
 
 def check_may_learn(table: RawTable, source: object) -> None:

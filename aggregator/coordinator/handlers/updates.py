@@ -108,6 +108,8 @@ class UpdateHandler:
     def _reject(self, update: ClientUpdate, reason: str, now: float) -> Iterator[Effect]:
         run = self._run
         detail = self._admission.misfit(update, run.buffer) if reason == "wrong_shape" else ""
+        if reason == "other_columns":
+            detail = self._admission.columns.misfit(update)
         yield Reject(update.update_id, reason, detail)
         if reason in OF_THE_TRAINING or reason in OF_THEIR_TIME:
             self._note_training(update, is_usable=reason in OF_THEIR_TIME, now=now)

@@ -35,8 +35,8 @@ _LIMITS = {
 
 def main(command: str = "--help", *words: str) -> int:
     """Returns the exit code of the command."""
-    if os.getuid() == 0 and _RUNS.exists():
-        _become_owner(_RUNS)
+    if os.getuid() == 0:
+        _become_owner(_RUNS if _RUNS.exists() else Path())
     name = _numbered(command) if command in ("worker", "evaluator") else None
     # The page knows only its address inside the container.
     if addresses := os.environ.get("ADDRESSES"):

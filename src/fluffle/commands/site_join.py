@@ -31,6 +31,7 @@ from fluffle.site.page.activity_file import Activity, publish_activity
 from fluffle.site.policy.rules import OpenPolicy, SitePolicy
 from fluffle.site.service.current_model import CURRENT
 from fluffle.site.service.model_store import MODELS
+from fluffle.site.service.rejection_warnings import warn_of_reply
 from fluffle.site.service.service import SiteService
 from fluffle.site.setup.folder import SECRET
 from fluffle.site.studies.store import StudyStore
@@ -103,6 +104,8 @@ def run_site(
     """
     exit_on_sigterm()
     own = own_source(site.task, site.data)
+    # A policy could keep the names of the columns from the aggregator.
+    own = own.model_copy(update={"reports_columns": site.folder is None})
     if not site.launches.launch.launcher:  # its machine has other GPUs, and a job may wait for long
         take_gpu(state_folder())
         _try_out(site, own)
@@ -112,6 +115,7 @@ def run_site(
         with publish_activity(records, lambda: _CONNECTING):
             port = _first_connection(broker, site)
         ready.waits = port.waits
+        port.hear_rejections(warn_of_reply)
         gate = gated(port)
         metrics = WorkerMetrics(registry, 1)
 

@@ -22,7 +22,7 @@ from fluffle.worker.data.column_summaries import client_skew_warnings
 from fluffle.worker.data.date_parsing import as_single_times, as_times, time_warnings
 from fluffle.worker.data.declared_classes import encode_classes, numbering_warnings
 from fluffle.worker.data.description import checksum_of
-from fluffle.worker.data.reading_context import check_declared, reads_by_patient
+from fluffle.worker.data.reading_context import check_declared, note_taken_columns, reads_by_patient
 from fluffle.worker.files.folder_listing import stem_of
 from fluffle.worker.files.reading_summary import (
     condense_warnings,
@@ -192,6 +192,8 @@ def _finalise_examples(
     assert reading.features is not None
     path = source.path
     features = reading.features.names
+    if wanted.features is None:
+        note_taken_columns(features)
     units = reading.units()
     files = np.repeat(range(len(reading.parts)), [len(part.y) for part in reading.parts])
     about_columns = [*column_warnings(wanted, reading.features.rules, data, files)]

@@ -15,13 +15,13 @@ from fluffle.schemas.decoded_headers import ModelHeaders
 from fluffle.schemas.messages import site_update_id
 from fluffle.schemas.weights.rounded_model import as_received
 from fluffle.schemas.wire.headers import LOST_VERSION
-from fluffle.schemas.wire.rejection_reasons import REASONS
 from fluffle.schemas.wire.verdict_headers import COUNTED, lost_versions_text
 from fluffle.site.measurements.contribution import LOST, Contribution
 from fluffle.site.measurements.held_out_metrics import HeldOut, shareable_evaluation
 from fluffle.site.service.context import SiteContext
 from fluffle.site.service.counted_states import CountedStates
 from fluffle.site.service.current_model import Verdict
+from fluffle.site.service.rejection_warnings import warn_of_verdict
 from fluffle.site.service.training import SiteTraining, train
 from fluffle.site.service.when_to_train import (
     NO_ATTEMPT,
@@ -45,8 +45,6 @@ from fluffle.worker.services.turn_answers import failed_update, initial_update
 
 _log = logging.getLogger(__name__)
 
-#: In this number of seconds, the log shows only the first rejections for each reason.
-_REJECTED_EVERY_S = 600.0
 _DETAILS = "the site's log has the details"
 
 
@@ -230,7 +228,7 @@ class Participation:
         for update_id, verdict in self.contribution.hear(headers.verdicts, model.version).items():
             self._gate.record("verdict", message_id=update_id, state=verdict)
             if verdict != COUNTED:
-                _warn_of_rejection(update_id, verdict)
+                warn_of_verdict(update_id, verdict)
 
     def _handle_lost_versions(self, resumed_from: int | None) -> None:
         self._lost_version = 0
@@ -295,11 +293,3 @@ class Participation:
         envelope = self._gate.newest_model()
         newest = ModelHeaders.of(envelope.headers) if envelope else None
         return newest if newest and newest.run_id == run.run_id else None
-
-
-def _warn_of_rejection(update_id: str, verdict: str) -> None:
-    _log.warning(
-        f"the update {update_id} was not counted ({verdict}: "
-        f"{REASONS.get(verdict, 'an unknown reason')})",
-        extra={"kind": verdict, "every_s": _REJECTED_EVERY_S},
-    )

@@ -112,6 +112,8 @@ def train(site: SiteContext, step: TrainClient, received_bytes: int) -> SiteTrai
     site.trained_edition = site.edition_for(model.plan)
     if site.trained_edition is not None:
         update = update.model_copy(update={"data_edition": site.trained_edition})
+    if site.data and site.data.sources and (columns := site.data.sources.columns):
+        update = update.model_copy(update={"columns": columns})
     return SiteTraining(update, trained.examples, of_global, of_local, verdict)
 
 

@@ -146,6 +146,8 @@ class Sources(Value):
 
     #: What Fluffle's readers have read.
     paths: list[Path] = []
+    #: As in ``OptionalFacts``.
+    columns: Annotated[str, Field(max_length=200)] | None = None
     #: One hash of all examples; "" if the task shows no arrays.
     sha256: Annotated[str, Field(pattern="^[0-9a-f]{0,64}$")] = ""
 
@@ -296,6 +298,8 @@ class TaskSource(Value):
     validates: bool = False
     #: Whether the site only tries the task, as in ``fluffle site check``.
     sends_nothing: bool = False
+    #: Whether updates name the columns that readers have chosen, so that the task need not.
+    reports_columns: bool = False
 
 
 class SitePlan(Value):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import json
 import logging
 from collections.abc import Callable
 from pathlib import Path
@@ -45,6 +46,8 @@ from fluffle.worker.training.progress import beat
 
 _log = logging.getLogger(__name__)
 
+_LONGEST_LIST = 180
+
 
 class RequestHandler:
     """A ``Child`` in this process. It serves one ``TaskSource``."""
@@ -65,6 +68,7 @@ class RequestHandler:
         self._validates = False
         self._by_patient = False
         self._sends_nothing = False
+        self._columns: list[str] | None = None
         self._rows: GrowingRows | None = None
         #: By the task's method. Counting many groups takes long.
         self._patients: dict[str, int | None] = {}
@@ -80,6 +84,7 @@ class RequestHandler:
                     validates=self._validates,
                     by_patient=self._by_patient,
                     sends_nothing=self._sends_nothing,
+                    taken_columns=self._columns,
                 ),
                 growing(self._rows),
             ):
@@ -109,12 +114,14 @@ class RequestHandler:
                 return protocol.Done()
             case protocol.ListSources():
                 sha256 = examples_sha256(self._task)
-                return protocol.Sources(paths=paths_of_readers(self._task), sha256=sha256)
+                paths, columns = paths_of_readers(self._task), _listed(self._columns)
+                return protocol.Sources(paths=paths, sha256=sha256, columns=columns)
             case protocol.TakeSides():
                 return protocol.Sides(sides=self._rows.take_new_sides() if self._rows else {})
             case protocol.Load():
                 self._validates = request.source.validates
                 self._sends_nothing = request.source.sends_nothing
+                self._columns = [] if request.source.reports_columns else None
                 return _load(request)
             case protocol.Open():
                 self._plan = request.plan.plan
@@ -173,6 +180,16 @@ class RequestHandler:
                 scores, truth = scoring.scores(request.weights, request.scope)
                 return protocol.Scores(scores=np.asarray(scores, np.float64), truth=truth)
         raise AssertionError(f"{type(request).__name__} has no reply")
+
+
+def _listed(columns: list[str] | None) -> str | None:
+    """Returns a text that stands for these names in this order, and fits into a header."""
+    if not columns:
+        return None
+    text = json.dumps(columns)
+    if len(json.dumps(text)) <= _LONGEST_LIST:
+        return text
+    return f"{len(columns)} columns with the hash {hashlib.sha256(text.encode()).hexdigest()[:16]}"
 
 
 def _load(request: protocol.Load) -> protocol.Loaded:
