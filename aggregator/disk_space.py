@@ -53,16 +53,20 @@ class Disk:
 
 
 def models_in_version(experiment: Experiment) -> int:
-    """Returns the size of a stored version in models. The default stores its momentum with it."""
+    """Returns the size of a stored version in models. The default stores its momentum with it,
+    and the step of a round that may go on.
+    """
+    if experiment.has_rounds:
+        return 2 if experiment.has_grace and experiment.awaits_trainings else 3
     has_momentum = getattr(experiment.aggregation, "has_momentum", False)
     return 2 if has_momentum and experiment.participation.mode == "concurrent" else 1
 
 
 def other_models(experiment: Experiment, older_versions: int) -> int:
-    """Returns how many models a run may store besides the clients' last updates."""
+    """Returns how many models a run may store besides the clients' last and new updates."""
     stop = experiment.experiment
     versions = experiment.aggregation.keep_versions + _EVALUATED + older_versions
-    models = models_in_version(experiment) * min(versions, stop.versions + 1) + experiment.quorum
+    models = models_in_version(experiment) * min(versions, stop.versions + 1)
     if experiment.aggregation.keep_updates and not _may_end_sooner(experiment):
         models += stop.versions * experiment.quorum
     return models

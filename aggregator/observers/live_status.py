@@ -100,7 +100,7 @@ class StatusObserver(Observer):
             elapsed_s=max(0.0, coordinator.elapsed_s(now)),
             virtual=self._run.clock == "virtual",
             host=socket.gethostname()[:200],
-            trigger=experiment.aggregation.trigger[:200],
+            trigger=_trigger_of(experiment)[:200],
             filled=filled,
             goal=goal,
             buffered=held.updates,
@@ -152,6 +152,11 @@ class StatusObserver(Observer):
         return self._presence.slow_links.advice(self._run.now(), experiment.residents)
 
 
+def _trigger_of(experiment: Experiment) -> str:
+    """A round has no quorum of updates. It is complete when all its clients have answered."""
+    return "clients" if experiment.has_grace else experiment.aggregation.trigger
+
+
 def _buffer_progress(experiment: Experiment, held: Held) -> tuple[int, int]:
     """Returns how much the buffer has and how much it needs to close, in its trigger's unit."""
     table = experiment.aggregation
@@ -159,4 +164,5 @@ def _buffer_progress(experiment: Experiment, held: Held) -> tuple[int, int]:
         goal = (table.trigger_parameters or {})["examples"]
         assert isinstance(goal, int)  # the trigger has checked this value
         return held.examples, goal
-    return len(held.clients) if table.trigger == "clients" else held.updates, experiment.quorum
+    filled = len(held.clients) if _trigger_of(experiment) == "clients" else held.updates
+    return filled, experiment.quorum

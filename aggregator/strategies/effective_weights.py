@@ -80,6 +80,8 @@ def _rule_of(updates: Sequence[CountedUpdate], experiment: Experiment) -> _Rule:
     is_cohort = experiment.participation.mode == "cohort"
     if isinstance(table, PacedParameters) and not is_cohort:
         return _paced_rule(updates, table, experiment)
+    if experiment.has_rounds:  # the divisor is that of a usual round, whatever a version has
+        return lambda buffer: [1.0 if experiment.counts_equally else u.examples for u in buffer]
     if table.strategy == "fedfix":
         return lambda buffer: [1.0 + update.staleness for update in buffer]
     s = table.s if isinstance(table, StalenessParameters) else constant

@@ -60,7 +60,7 @@ def make_strategy(
         key = "[[update]]" if experiment.update else "transfer.bits"
         raise UserError(
             f"{key} changes deltas, but with {table.strategy}, clients send weights. Choose "
-            "another aggregation.strategy, such as fedbuff."
+            "another aggregation.strategy, such as balanced."
         )
     return Masked.around(strategy, experiment)
 

@@ -162,7 +162,7 @@ def _check_personal(experiment: Settings) -> None:
     if algorithm in ("scaffold", "feddyn", "moon", "ditto"):
         raise ValueError(
             f"weights.keep does not work with {algorithm}, which needs a tensor for every weight: "
-            "choose fedavg, fedbuff or another strategy, or use weights.freeze instead"
+            "choose balanced, fedavg or another strategy, or use weights.freeze instead"
         )
 
 

@@ -14,6 +14,7 @@ import math
 from collections.abc import Callable, Mapping
 from typing import Any
 
+from fluffle.schemas.tables.aggregation import DEFAULT
 from fluffle.schemas.tables.task_and_partition import TaskTable
 from fluffle.schemas.tables.training import USUAL_RATE
 
@@ -25,6 +26,7 @@ _STEPS = 10
 #: A run passes over the texts about so often, within the range of versions.
 _PASSES = 3
 _VERSIONS = (10, 100)
+#: The quorum of most strategies. A version of the default is a whole round.
 _QUORUM = 3
 #: Fluffle's usual rate suits an adapter, but would destroy pretrained weights.
 RATE_OF_ALL_WEIGHTS = 5e-5
@@ -51,12 +53,19 @@ def defaults_for(
         found["training.steps"] = _STEPS
         of_turn = _STEPS * batch
     least, most = _VERSIONS
-    versions = math.ceil(_PASSES * texts / (of_turn * min(_QUORUM, clients)))
+    versions = math.ceil(_PASSES * texts / (of_turn * _updates_in_version(document, clients)))
     found["experiment.versions"] = min(max(versions, least), most)
     found["partition.kind"] = "dirichlet" if has_categories else "iid"
     if str(document.get("participation", {}).get("mode")).lower() != "cohort":
         found["aggregation.deadline_s"] = _DEADLINE_S
     return found
+
+
+def _updates_in_version(document: Mapping[str, Any], clients: int) -> int:
+    aggregation = document.get("aggregation", {})
+    in_round = _count(document.get("participation", {}).get("concurrency"), clients)
+    usual = in_round if aggregation.get("strategy", DEFAULT) == DEFAULT else _QUORUM
+    return min(clients, _count(aggregation.get("quorum"), usual))
 
 
 def _count(given: Any, default: int) -> int:

@@ -58,6 +58,8 @@ def version_sizes(ledger: LedgerReader) -> VersionSizes | None:
     # Under privacy.sampling, the number of updates is secret. A user's trigger may ignore K.
     if experiment.samples_secretly or experiment.aggregation.trigger not in ("updates", "clients"):
         return None
+    if experiment.has_grace:
+        return None
     rows = ledger.query(
         "SELECT updates, closed_by, COUNT(*) FROM versions WHERE version > 0"
         " GROUP BY 1, 2 ORDER BY 1, 2"
@@ -95,9 +97,11 @@ def incomplete_versions(ledger: LedgerReader) -> dict[str, list[list[int]]]:
     experiment = ledger.experiment
     if experiment.samples_secretly or experiment.aggregation.trigger == "deadline":
         return found
-    places = ", ".join("?" * len(_ADVICE))
+    # A deadline only divides a round of the default. Its other updates count in the next version.
+    causes = [cause for cause in _ADVICE if cause != "deadline" or not experiment.has_grace]
+    places = ", ".join("?" * len(causes))
     asked = f"SELECT version, closed_by FROM versions WHERE closed_by IN ({places}) ORDER BY 1"
-    for version, closed_by in ledger.query(asked, *_ADVICE):
+    for version, closed_by in ledger.query(asked, *causes):
         ranges = found.setdefault(closed_by, [])
         if ranges and ranges[-1][1] == version - 1:
             ranges[-1][1] = version

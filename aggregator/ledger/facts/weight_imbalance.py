@@ -12,6 +12,7 @@ from fluffle.aggregator.strategies.extras import is_built_in
 from fluffle.aggregator.strategies.wrappers.secure_aggregation import whole_share
 from fluffle.schemas import Experiment
 from fluffle.schemas.codec import one_line
+from fluffle.schemas.tables.aggregation import DEFAULT
 from fluffle.schemas.wire.field_types import is_site
 
 #: A client's two shares are far apart if one is this many times the other, or if they differ by
@@ -89,19 +90,26 @@ def imbalance_of(ledger: LedgerReader) -> Imbalance | None:
 
 
 def _is_meant_to_weigh_equally(experiment: Experiment) -> bool:
-    """In rounds, methods such as SCAFFOLD and the median define equal weights."""
+    """Noise must hide each client alike. In cohorts, methods such as SCAFFOLD and the median define
+    equal weights.
+    """
     table = experiment.aggregation
+    if table.strategy == DEFAULT:
+        return experiment.counts_equally
     if experiment.participation.mode != "cohort" or experiment.secure_aggregation:
         return False
     if hasattr(table, "weighting"):
         return table.weighting == "uniform" and "weighting" in table.model_fields_set
-    return table.strategy not in ("balanced", "paced", "fedbuff", "fednova")
+    return table.strategy not in ("paced", "fedbuff", "fednova")
 
 
 def _of_rounding(sizes: dict[str, float], experiment: Experiment) -> Imbalance | None:
-    """Returns the imbalance that a generous ``admission.max_examples`` causes in masked sums."""
+    """Returns the imbalance that a generous ``admission.max_examples`` causes in masked sums
+    with noise, whose weights cannot adapt to the largest client.
+    """
     table = experiment.secure_aggregation
-    if not (table and sizes and getattr(experiment.aggregation, "weighting", None) == "examples"):
+    by_examples = getattr(experiment.aggregation, "weighting", None) == "examples"
+    if not (table and sizes and by_examples and experiment.counts_equally):
         return None
     limit, largest = experiment.admission.max_examples, max(sizes.values())
     examples = _shares(sizes)
@@ -147,27 +155,18 @@ def _absence(ledger: LedgerReader, client: str, updates: list[CountedUpdate]) ->
 
 
 def _advice(experiment: Experiment, remembers: bool) -> str:
-    table = experiment.aggregation
-    name = one_line(table.strategy)
-    if table.strategy == "balanced" and remembers:
+    name = one_line(experiment.aggregation.strategy)
+    if name != DEFAULT and not experiment.counts_equally:
+        return (
+            f"{name} does not make up for this. With aggregation.strategy = '{DEFAULT}', each "
+            "client counts by its examples."
+        )
+    if remembers:
         return (
             "A client must answer about ten times. If this one is only slow, increase "
             "experiment.versions."
         )
-    if table.strategy == "balanced" and experiment.participation.mode != "cohort":
-        return (
-            "The run could not remember the clients' last updates, so it used the formula of paced "
-            "(docs/strategies.md)."
-        )
-    if experiment.privacy or experiment.secure_aggregation:
-        return "With [privacy] or [secure_aggregation], a client counts by how often it answers."
-    if experiment.participation.mode == "cohort":
-        if table.strategy == "fedbuff" and getattr(table, "server_optimizer", "sgd") != "sgd":
-            return "With fedbuff, all clients of a round count equally, whatever their sizes."
-        if getattr(table, "weighting", "uniform") == "uniform" and table.strategy != "balanced":
-            return "For rounds that weigh by examples, set aggregation.strategy = 'fedavg'."
-        return f"With {name}, a client's weight depends on the rounds in which it takes part."
-    return (
-        f"{name} does not make up for this. With aggregation.strategy = 'balanced', each client "
-        "counts by its examples."
-    )
+    cause = "In this run, a client counts by how often it answers."
+    if experiment.awaits_trainings:
+        return cause
+    return f"{cause} If slow clients miss aggregation.deadline_s, increase or remove this key."

@@ -51,9 +51,8 @@ def _unstable(facts: Facts) -> str:
     busy = busy if load > 2 * cores else ""
     return (
         "Use the same experiment.seed for each run. With aggregation.deterministic, which needs "
-        f"cohorts, each run then {same}. In asynchronous runs, reduce "
-        "aggregation.max_staleness or increase aggregation.quorum. If clients have different "
-        f"data, increase training.proximal_mu{busy}."
+        f"cohorts, each run then {same}. If you have set aggregation.quorum, increase "
+        f"or remove it. If clients have different data, increase training.proximal_mu{busy}."
     )
 
 
@@ -67,8 +66,8 @@ def _slow(facts: Facts) -> str:
         disk = f"writing a small version takes {sync_ms:g} ms here ({pace})"
     queue = f", and {waiting} updates wait at the broker" if waiting is not None else ""
     return (
-        f"{disk}{queue}. With a smaller aggregation.quorum or aggregation.deadline_s, versions "
-        "are made sooner."
+        f"{disk}{queue}. A version waits for the trainings of its round. To make versions "
+        "sooner, set a small aggregation.quorum or aggregation.deadline_s."
     )
 
 

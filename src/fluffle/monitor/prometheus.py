@@ -133,7 +133,7 @@ def _ledger_metrics(now: RunFacts, federation: str) -> Iterator[core.Metric]:
     if now.version >= 0:
         yield _gauge("global_version", "The newest version of the model.", now.version)
     yield _counters("versions", "Versions, by the reason for closing the buffer.", "closed_by",
-                    {"quorum": 0, "deadline": 0, "absences": 0} | now.closed_by)  # fmt: skip
+                    {"quorum": 0, "round": 0, "deadline": 0, "absences": 0} | now.closed_by)  # fmt: skip
     yield _counter("updates_counted", "Updates that were counted in a version.", now.counted)
     # List all reasons at once, because Prometheus's rates leave out a new counter's first value.
     reasons = {reason: 0 for reason in REASONS if reason != UNUSED}
@@ -191,7 +191,7 @@ def _coordinator_metrics(service: AggregatorService | None) -> Iterator[core.Met
             text = "Connected workers that train simulated clients."
             yield _gauge("connected_workers", text, workers)
     yield _gauge("buffer_updates", "Updates in the open buffer.", coordinator.buffer.size)
-    text = "The number of updates that closes the buffer."
+    text = "The number of updates that closes the buffer, or the size of a whole round."
     yield _gauge("quorum_updates", text, experiment.quorum)
 
 

@@ -29,8 +29,8 @@ VANISHED = (
 )
 _REMEDIES = {
     "fold": "adding up updates. Use a faster CPU, a simpler strategy, or fewer workers",
-    "commit": "storing versions. Use a faster disk, or a larger aggregation.quorum",
-    "publish": "publishing versions. Use a faster network, or a larger aggregation.quorum",
+    "commit": "storing versions. Use a faster disk, or more updates for each version",
+    "publish": "publishing versions. Use a faster network, or more updates for each version",
 }
 
 

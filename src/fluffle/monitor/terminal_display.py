@@ -194,7 +194,8 @@ class Display:
         end = expected_end(experiment.experiment, now.version, service.elapsed_s)
         rates = self._pace.rates(time.monotonic(), end)
         will_end = now.phase != "done" and end < ENDLESS
-        of_quorum = f"of {experiment.quorum}" if experiment.aggregation.has_quorum else "updates"
+        has_quorum = experiment.aggregation.has_quorum and not experiment.has_grace
+        of_quorum = f"of {experiment.quorum}" if has_quorum else "updates"
         slots = f"{presence.workers} with {presence.slots} slots" if presence else ""
         return [
             *progress_rows(experiment.experiment, now.version, service.elapsed_s),

@@ -124,11 +124,6 @@ class BalancedParameters(Parameters):
     #: The number under which a run's folder records the rule. Only stored runs have another one.
     formula: Literal[1, 2, 3, 4, 5, 6] = FORMULA
 
-    @property
-    def has_momentum(self) -> bool:
-        """Whether a version is stored with its momentum."""
-        return self.formula >= 4
-
     def default_quorum(self, clients: int) -> int:
         """Returns the size of a round. Up to formula 5, a round had five versions."""
         if self.formula == FORMULA:

@@ -171,7 +171,7 @@ function tiles(run) {
 }
 
 function meters(run) {
-  const buffer = ['examples', 'deadline'].includes(run.trigger) ? `${count(run.buffered)} updates`
+  const buffer = ['examples', 'deadline', 'round'].includes(run.trigger) ? `${count(run.buffered)} updates`
     : `${count(run.buffered)} of ${count(run.quorum)}${run.trigger === 'clients' ? ' clients' : ''}`;
   // The ledger has only the part of an open buffer that a partial checkpoint has saved.
   const saved = run.buffered ? [meter('open buffer, as saved', run.buffered, run.quorum, buffer)] : [];

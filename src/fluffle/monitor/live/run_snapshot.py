@@ -172,7 +172,7 @@ class RunReading:
             "left_s": None if now.pace_s is None or left > ENDLESS / 2 else now.pace_s * left,
             "clients": settings.task.clients,
             "concurrency": settings.participation.concurrency,
-            "trigger": settings.aggregation.trigger,
+            "trigger": "round" if settings.has_grace else settings.aggregation.trigger,
             "quorum": settings.quorum,
             "rejected": [[_cut(why, _TEXT), times] for why, times in reasons[:REASONS]],
             "meanings": {why: MEANINGS[why] for why, _ in reasons[:REASONS] if why in MEANINGS},
