@@ -221,8 +221,8 @@ def test_a_run_without_kept_updates_says_how_to_keep_them(tmp_path: Path) -> Non
 def test_the_disk_it_takes_is_said_beforehand(tmp_path: Path, said: list[str]) -> None:
     federation = Federation(tmp_path)
     federation.answer(1)
-    (line,) = [line for line in said if "aggregation.keep_updates archives up to 2" in line]
-    assert "18 updates of 1.2" in line
+    (line,) = [line for line in said if "aggregation.keep_updates archives up to" in line]
+    assert "48 updates of 1.2" in line
     assert "Only" not in line
 
 

@@ -35,7 +35,7 @@ def test_clients_closes_with_so_many_different_ones_through_crashes(tmp_path: Pa
         experiment={"versions": 12},
         task={"clients": 4},
         participation={"concurrency": 3},
-        aggregation={"quorum": 3, "trigger": "clients"},
+        aggregation={"strategy": "fedbuff", "quorum": 3, "trigger": "clients"},
     )
     for _ in range(6):
         federation.answer(1)
@@ -82,7 +82,7 @@ def test_nothing_closes_with_less_than_min_updates(tmp_path: Path) -> None:
 
 
 def test_the_time_alone_closes_with_as_many_as_are_asked_for(tmp_path: Path) -> None:
-    # Given versions at fixed times, of four updates at least, which is more than a default quorum
+    # Given versions at fixed times, of four updates at least
     rules = {"trigger": "deadline", "deadline_s": 10.0, "min_updates": 4}
     federation = Federation(tmp_path, experiment={"versions": 1}, aggregation=rules)
     federation.answer(1)
@@ -121,8 +121,10 @@ def test_one_of_ones_own_closes_and_its_mistakes_are_one_line(tmp_path: Path) ->
         "    def due(self, held):\n"
         "        return held.nothing\n"
     )
+    # The default may wait for slow clients after the trigger, so that a version has more updates.
+    rules = {"strategy": "fedbuff", "trigger": "mine.py:Odd", "deadline_s": 5.0}
     federation = Federation(
-        tmp_path / "run", code=tmp_path, aggregation={"trigger": "mine.py:Odd", "deadline_s": 5.0}
+        tmp_path / "run", code=tmp_path, aggregation=rules
     )
     federation.answer(1)
     federation.answer(1)

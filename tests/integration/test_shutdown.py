@@ -137,8 +137,7 @@ def test_an_aggregator_whose_model_is_not_taken_leaves_when_it_is_told_to(
     file, out = tmp_path / "experiment.toml", tmp_path / "out"
     file.write_text(EXPERIMENT)
     where = ("--broker", rabbitmq.url, "--federation", federation)
-    # With FedBuff, a new turn follows each version, so there is always more to publish.
-    lead = ("aggregator", file, *where, "--out", out, "--set", "aggregation.strategy=fedbuff")
+    lead = ("aggregator", file, *where, "--out", out)
     first, worker = start(*lead), start("worker", *where)
     wait_for_version(out, 2, first, worker)
     # The alarm also stops the worker, so the updates for that version must be sent before it.

@@ -98,7 +98,6 @@ def test_the_page_moves_with_a_run_and_through_the_aggregators_kill(
         *("aggregator", experiment, *where, "--out", runs / "toy"),
         *("--set", "experiment.versions=40", "--set", "devices.delay_s=0.2"),
         *("--set", "evaluation.every_updates=0"),
-        *("--set", "aggregation.strategy=fedbuff"),  # which keeps all six clients in flight
     )
     aggregator = start(*lead)
     task = f"{tmp_path / 'toy' / 'clouds.py'}:Clouds"

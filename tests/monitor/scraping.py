@@ -54,7 +54,7 @@ class Measured:
         self.port = broker.aggregator()
         self.service = metrics.service = AggregatorService(
             RunContext(
-                experiment(experiment={"versions": 30}, aggregation={"keep_versions": 2}),
+                experiment(experiment={"versions": 15}, aggregation={"keep_versions": 2}),
                 folder,
                 run_id="run",
             ),

@@ -49,7 +49,7 @@ def test_a_scrape_agrees_with_the_ledger(tmp_path: Path) -> None:
     assert "fluffle_global_version" not in before
     agrees(after, tmp_path)
     counted = after["fluffle_updates_counted_total"]
-    assert 30 < counted <= 90  # the end of a round may close a smaller buffer
+    assert 15 < counted <= 90  # a round may end without its last client
     assert after['fluffle_updates_rejected_total{reason="not_finite"}'] >= 1
     assert after['fluffle_updates_rejected_total{reason="forged"}'] == 0
     assert after["fluffle_updates_duplicate_total"] >= 1
@@ -61,7 +61,7 @@ def test_a_scrape_agrees_with_the_ledger(tmp_path: Path) -> None:
         after['fluffle_staleness_versions_bucket{le="+Inf"}']
         == (after["fluffle_staleness_versions_count"])
     )
-    assert after['fluffle_stage_seconds_count{stage="commit"}'] == 31
+    assert after['fluffle_stage_seconds_count{stage="commit"}'] == 16
     assert after["process_resident_memory_bytes"] > 1e6
 
 
@@ -81,7 +81,7 @@ def test_scrapes_in_the_middle_see_who_is_in_flight_and_counters_that_never_fall
     leading = [s for s in scrapes if s["fluffle_aggregator_leads"]]
     assert leading, scrapes
     assert all(0 <= s["fluffle_in_flight_clients"] <= 6 for s in leading)
-    assert leading[-1]["fluffle_quorum_updates"] == 3
+    assert leading[-1]["fluffle_quorum_updates"] == 6
     for name in ("fluffle_updates_counted_total", "fluffle_staleness_versions_count"):
         seen = [s.get(name, 0) for s in scrapes]
         assert seen == sorted(seen)

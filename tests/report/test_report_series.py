@@ -77,7 +77,7 @@ def test_the_line_is_the_mean_and_the_band_a_standard_deviation(runs: list[RunDa
 def test_tables_have_a_column_for_each_series(runs: list[RunData]) -> None:
     facts = tables.facts(runs)
     assert facts["test accuracy at the end"] == ["75.0 ± 5.0 %", "82.0 ± 7.5 %"]
-    assert facts["strategy"][1].startswith("balanced with FedProx, mu = 0.1, K = 3")
+    assert facts["strategy"][1].startswith("balanced with FedProx, mu = 0.1, ")
     assert facts["seeds"] == ["1 to 3", "1 to 3"]
     assert tables.settings(runs) == {"training.proximal_mu": ["–", "0.1"]}
     assert tables.settings([runs[0], runs[-1]])["seed"] == ["1", "3"]

@@ -27,11 +27,11 @@ def complaint(toml: str) -> str:
     return f"{'.'.join(str(part) for part in first['loc'])}: {first['msg']}"
 
 
-def test_an_empty_file_is_mnist_with_ten_clients_and_a_quorum_of_three() -> None:
+def test_an_empty_file_is_mnist_with_ten_clients_in_each_round() -> None:
     experiment = read("")
     assert (experiment.task.name, experiment.task.clients) == ("mnist-mlp", 10)
     assert (experiment.experiment.seed, experiment.experiment.versions) == (42, 100)
-    assert (experiment.concurrency, experiment.quorum) == (10, 3)
+    assert (experiment.concurrency, experiment.quorum) == (10, 10)
     assert experiment.aggregation.strategy == "balanced"
     assert (experiment.deadline_s, experiment.awaits_trainings) == (10, True)
 
@@ -63,7 +63,7 @@ def test_an_empty_file_is_mnist_with_ten_clients_and_a_quorum_of_three() -> None
         ("[participation]\npause_s = 3", "participation.pause_s", "valid tuple"),
         ("[participation]\npause_s = [3]", "participation.pause_s.1", "Field required"),
         ("[participation]\npause_s = [1, -1]", "participation.pause_s.1", "greater than or equal"),
-        ("[aggregation]\nstaleness = 'cubic'", "aggregation.staleness", "'hinge'"),
+        ("[aggregation]\nstrategy = 'fedbuff'\nstaleness = 'cubic'", "aggregation.staleness", "'hinge'"),
         (
             "[aggregation]\nstrategy = 'fedasync'\nmixing = 0",
             "aggregation.mixing",
@@ -95,7 +95,7 @@ def test_a_key_that_is_wrong_is_named_with_the_reason(toml: str, where: str, why
             "[participation]\nmode = 'cohort'\nsampling_rate = 0.3\n[aggregation]\nquorum = 4",
             "same time. This number depends on task.clients and participation.sampling_rate",
         ),
-        ("[aggregation]\nmin_updates = 4", "min_updates is larger than the quorum"),
+        ("[aggregation]\nmin_updates = 11", "min_updates is larger than the quorum"),
         (
             "[aggregation]\nstrategy = 'fedasync'\nquorum = 2",
             "fedasync makes a new version after each",
@@ -132,8 +132,9 @@ def test_what_cannot_go_together_is_said_with_the_keys_to_change(toml: str, why:
     ("toml", "concurrency", "quorum"),
     [
         ("[task]\nclients = 2", 2, 2),
-        ("[task]\nclients = 100\n[participation]\nconcurrency = 20", 20, 4),
-        ("[participation]\nconcurrency = 99", 10, 3),
+        ("[task]\nclients = 100\n[participation]\nconcurrency = 20", 20, 20),
+        ("[participation]\nconcurrency = 99", 10, 10),
+        ("[aggregation]\nstrategy = 'fedbuff'", 10, 3),
         ("[aggregation]\nstrategy = 'fedasync'", 10, 1),
         ("[participation]\nmode = 'cohort'", 10, 10),
         ("[participation]\nmode = 'cohort'\nsampling_rate = 0.3\nover_selection = 1.5", 5, 3),
@@ -141,7 +142,7 @@ def test_what_cannot_go_together_is_said_with_the_keys_to_change(toml: str, why:
         ("[participation]\nmode = 'cohort'\nover_selection = 3", 10, 10),
         ("[participation]\nmode = 'cohort'\nsampling_rate = 0.1\nover_selection = 1.1", 2, 1),
         ("[task]\nclients = 0\n[participation]\nresidents = ['a', 'b']", 0, 2),
-        ("[task]\nclients = 1\n[participation]\nresidents = ['a', 'b', 'c']", 1, 3),
+        ("[task]\nclients = 1\n[participation]\nresidents = ['a', 'b', 'c']", 1, 4),
     ],
 )
 def test_concurrency_and_quorum_follow_from_the_other_keys(
@@ -272,4 +273,4 @@ def test_an_experiment_imports_only_its_own_strategy() -> None:
     assert not {part[0] for part in parts} & {"coordinator", "ledger"}
     methods = {part[2] for part in parts if part[:2] == ["strategies", "methods"] and part[2:]}
     # The default builds on the other three.
-    assert methods == {"balanced", "fedbuff", "fedopt", "paced"}
+    assert methods == {"balanced", "fedopt"}

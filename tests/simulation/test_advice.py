@@ -10,6 +10,7 @@ import fluffle as fl
 
 SIZES = [400, 100, 50, 50]
 SECURE = {"strategy": "fedavg", "secure_aggregation.min_clients": 3, "norm_factor": 0}
+NOISE = {"update": [{"kind": "clip", "norm": 0.5}, {"kind": "noise", "std": 0.01}]}
 OWN = """
 import fluffle as fl
 
@@ -49,15 +50,15 @@ def _here(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
 
 
-def rounds(task=Pull, versions=2, **keys):
+def rounds(task=Pull, versions=2, tables=None, **keys):
     how = {"clock": "virtual", "slots": 1, "mode": "cohort", "out": "run", "progress": False}
-    return fl.run(task=task, clients=len(SIZES), versions=versions, **how, **keys)
+    return fl.run(tables or {}, task=task, clients=len(SIZES), versions=versions, **how, **keys)
 
 
-def test_a_generous_limit_of_examples_gets_one_warning():
+def test_with_noise_a_generous_limit_of_examples_gets_one_warning():
     said = "Client 0 has 67% .* about 25% .*max_examples = 1000000.* which is 400 so far"
     with pytest.warns(UserWarning, match=said) as caught:
-        assert rounds(max_examples=1_000_000, **SECURE).status == "finished"
+        assert rounds(tables=NOISE, max_examples=1_000_000, **SECURE).status == "finished"
     # The garbage collector may also warn here, of what earlier tests have left open.
     assert sum("max_examples" in str(one.message) for one in caught) == 1
 
@@ -75,12 +76,37 @@ def test_a_generous_limit_of_examples_gets_one_warning():
 def test_a_limit_that_distorts_nothing_gets_no_warning(keys):
     with warnings.catch_warnings():
         warnings.simplefilter("error", UserWarning)
-        rounds(**SECURE, **keys)
+        rounds(tables=NOISE, **SECURE, **keys)
 
 
-def test_without_a_limit_the_refusal_leads_to_the_largest_client():
+@pytest.mark.filterwarnings("error::UserWarning")
+@pytest.mark.parametrize("strategy", ["balanced", "fedavg"])
+@pytest.mark.parametrize("keys", [{}, {"max_examples": 1_000_000}], ids=str)
+def test_without_noise_masks_need_no_limit(strategy, keys):
+    rounds(**SECURE | {"strategy": strategy}, **keys)
+
+
+@pytest.mark.filterwarnings("error::UserWarning")
+@pytest.mark.parametrize(
+    "keys",
+    [
+        {"deadline_s": 1.5},
+        {"quorum": 1, "max_cache_mb": 1e-6},
+        {"privacy.clip_norm": 1.0, "privacy.noise_multiplier": 0.01},
+        {"privacy.clip_norm": 1.0, "privacy.noise_multiplier": 0.01, "mode": "cohort"},
+    ],
+    ids=str,
+)
+def test_a_correct_run_of_the_default_gets_no_warning(keys):
+    delays = [[1, 0], [2, 0], [2.5, 0], [3, 0]]
+    how = {"clock": "virtual", "slots": 1, "out": "run", "progress": False}
+    done = fl.run(task=Pull, clients=4, versions=16, client_delays_s=delays, **how, **keys)
+    assert not done.summary["incomplete_versions"]
+
+
+def test_with_noise_and_no_limit_the_refusal_leads_to_the_largest_client():
     with pytest.raises(fl.UserError, match=r"size of the largest client.*admission\.max_examples"):
-        rounds(**SECURE)
+        rounds(tables=NOISE, **SECURE)
 
 
 def test_the_weights_of_an_own_strategy_are_not_guessed():
@@ -89,7 +115,7 @@ def test_the_weights_of_an_own_strategy_are_not_guessed():
 
 
 def test_rounds_with_a_server_optimizer_are_not_led_to_fedavg(caplog):
-    with caplog.at_level(logging.INFO), pytest.warns(UserWarning, match="count equally"):
+    with caplog.at_level(logging.INFO), pytest.warns(UserWarning, match="does not make up"):
         rounds(strategy="fedbuff", server_optimizer="nesterov", versions=3)
     assert "fedavg" not in caplog.text
 

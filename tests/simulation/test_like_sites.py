@@ -14,7 +14,7 @@ def test_once_per_version_lets_no_client_train_a_version_twice(tmp_path, monkeyp
         monkeypatch,
         experiment={"versions": 20},
         task={"clients": 4},
-        aggregation={"quorum": 3},
+        aggregation={"strategy": "fedbuff", "quorum": 3},
         participation={"once_per_version": once},
         devices={"delay": "exponential", "delay_s": 5.0, "delay_of": "client"},
     )
@@ -29,11 +29,11 @@ def test_with_once_per_version_the_defaults_clients_start_together_as_sites_do(
     _, events = simulate(
         tmp_path / "pace",
         monkeypatch,
-        experiment={"versions": 20},
+        experiment={"versions": 8},
         task={"clients": clients},
         participation={"once_per_version": True},
         devices={"client_delays_s": [[5 + client / clients, 0.01] for client in range(clients)]},
     )
     starters = Counter(event["version"] for event in events if event["event"] == "start")
-    assert len(starters) > 3
-    assert set(starters.values()) == {clients}
+    # The first round does not know yet how long the last client needs.
+    assert [starters[version] for version in range(3, 8)] == [clients] * 5

@@ -45,7 +45,7 @@ def test_the_loss_does_not_climb_back_between_its_answers(tmp_path, seed):
     run = fl.run(
         task=OwnClasses,
         clients=3,
-        versions=40,
+        versions=24,
         seed=seed,
         clock="virtual",
         every_updates=1,

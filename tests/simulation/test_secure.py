@@ -102,17 +102,18 @@ def test_cohorts_with_dropouts_make_the_model_of_a_plain_run(
 
 
 def test_an_asynchronous_run_unmasks_each_counted_update_once_and_no_other(tmp_path: Path) -> None:
-    # Given FedBuff with stale updates, which weigh less
+    # Given a small quorum, so that some updates are stale
     summary, found = simulate(tmp_path, participation={"concurrency": 8}, aggregation={"quorum": 4})
 
     # Then what was unmasked is what was counted, and the model has learned
-    assert (summary["versions"], summary["updates_counted"]) == (12, 48)
+    assert summary["versions"] == 12
     with (
         closing(HelperLedger(tmp_path / "helper")) as ledger,
         closing(LedgerReader(tmp_path)) as record,
     ):
         rows = record.query("SELECT update_id, staleness FROM updates WHERE version > 0")
         assert set(ledger.unmasked()) == {update_id for update_id, _ in rows}
+        assert len(rows) == summary["updates_counted"] > 40
         assert max(staleness for _, staleness in rows) > 1
     assert np.abs(found["trainable/w"]).max() > 0.1
 
@@ -138,7 +139,7 @@ def test_the_same_seed_makes_the_same_bytes_though_masks_are_drawn_at_random(
 
 def test_clipping_and_noise_at_the_clients_go_with_it_and_are_accounted(tmp_path: Path) -> None:
     update = [{"kind": "clip", "norm": 0.1}, {"kind": "noise", "std": 0.02}]
-    aggregation = {"quorum": 4, "staleness": "constant"}
+    aggregation = {"strategy": "fedbuff", "quorum": 4, "staleness": "constant"}
     summary, found = simulate(tmp_path, update=update, aggregation=aggregation)
     # Twelve versions of deltas that are at most 0.1 long
     assert 0.3 < float(np.linalg.norm(found["trainable/w"])) < 1.3

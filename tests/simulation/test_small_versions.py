@@ -157,6 +157,8 @@ def test_versions_that_are_not_mostly_small_cause_no_warning(tmp_path, versions,
         ("deadline", {"aggregation": {"trigger": "own.py:Own"}}),
         ("strategy", {"aggregation": {"strategy": "own.py:Own"}}),
         ("deadline", SAMPLED),
+        ("deadline", {"aggregation": {"deadline_s": 1.0}}),
+        ("round", {}),
     ],
 )
 def test_nothing_is_said_of_a_quorum_that_plays_no_part(tmp_path, closed_by, tables):

@@ -132,8 +132,9 @@ def _ledger_metrics(now: RunFacts, federation: str) -> Iterator[core.Metric]:
     yield seen
     if now.version >= 0:
         yield _gauge("global_version", "The newest version of the model.", now.version)
-    yield _counters("versions", "Versions, by the reason for closing the buffer.", "closed_by",
-                    {"quorum": 0, "round": 0, "deadline": 0, "absences": 0} | now.closed_by)  # fmt: skip
+    closed = dict.fromkeys(("quorum", "round", "deadline", "absences"), 0) | now.closed_by
+    text = "Versions, by the reason for closing the buffer."
+    yield _counters("versions", text, "closed_by", closed)
     yield _counter("updates_counted", "Updates that were counted in a version.", now.counted)
     # List all reasons at once, because Prometheus's rates leave out a new counter's first value.
     reasons = {reason: 0 for reason in REASONS if reason != UNUSED}
