@@ -123,9 +123,7 @@ def test_one_of_ones_own_closes_and_its_mistakes_are_one_line(tmp_path: Path) ->
     )
     # The default may wait for slow clients after the trigger, so that a version has more updates.
     rules = {"strategy": "fedbuff", "trigger": "mine.py:Odd", "deadline_s": 5.0}
-    federation = Federation(
-        tmp_path / "run", code=tmp_path, aggregation=rules
-    )
+    federation = Federation(tmp_path / "run", code=tmp_path, aggregation=rules)
     federation.answer(1)
     federation.answer(1)
     federation.finish(1)

@@ -109,12 +109,12 @@ finally:
     server.kill()
 """,
     "privacy": """
-tables = '''[aggregation]\\nweighting = "uniform"\\nquorum = 2
+tables = '''[aggregation]\\nquorum = 2
 [privacy]\\nclip_norm = 0.5\\nnoise_multiplier = 0.5'''
 assert train(tables=tables).summary["privacy"]["epsilon"] > 0
 """,
     "secure": """
-train(tables='''[aggregation]\\nweighting = "uniform"\\nquorum = 3
+train(tables='''[aggregation]\\nquorum = 3
 [secure_aggregation]\\nmax_value = 10.0\\n[admission]\\nnorm_factor = 0''')
 """,
     "tensorboard": "train('--tensorboard', 'to'); assert list(Path('to').rglob('*tfevents*'))",

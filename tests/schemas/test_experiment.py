@@ -63,7 +63,11 @@ def test_an_empty_file_is_mnist_with_ten_clients_in_each_round() -> None:
         ("[participation]\npause_s = 3", "participation.pause_s", "valid tuple"),
         ("[participation]\npause_s = [3]", "participation.pause_s.1", "Field required"),
         ("[participation]\npause_s = [1, -1]", "participation.pause_s.1", "greater than or equal"),
-        ("[aggregation]\nstrategy = 'fedbuff'\nstaleness = 'cubic'", "aggregation.staleness", "'hinge'"),
+        (
+            "[aggregation]\nstrategy = 'fedbuff'\nstaleness = 'cubic'",
+            "aggregation.staleness",
+            "'hinge'",
+        ),
         (
             "[aggregation]\nstrategy = 'fedasync'\nmixing = 0",
             "aggregation.mixing",

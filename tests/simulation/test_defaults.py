@@ -35,7 +35,7 @@ def test_the_default_learns_with_any_number_of_clients(tmp_path, clients, device
     with warnings.catch_warnings():
         warnings.simplefilter("error")
         warnings.filterwarnings("ignore", "never counted: .*still training when the run ended")
-        run = simulate(tmp_path, clients=clients, devices=devices, versions=60, keep_updates=True)
+        run = simulate(tmp_path, clients=clients, devices=devices, versions=15, keep_updates=True)
     assert run.accuracy > 0.99
     assert run.summary["decline"] is None
     assert run.verify(replay=True)
@@ -43,7 +43,7 @@ def test_the_default_learns_with_any_number_of_clients(tmp_path, clients, device
 
 def test_the_default_learns_with_secure_aggregation(tmp_path):
     secure = {"secure_aggregation": {"max_value": 2.0}, "norm_factor": 0}
-    assert simulate(tmp_path, clients=20, versions=80, **secure).accuracy > 0.99
+    assert simulate(tmp_path, clients=20, versions=15, **secure).accuracy > 0.99
 
 
 def test_the_default_does_not_wait_for_slow_clients(tmp_path):
@@ -66,7 +66,7 @@ def test_twenty_clients_learn_digits_as_well_as_rounds(tmp_path, where):
     settings = {"task": "digits-lr", "clients": 20, "partition": "iid", "progress": False}
     settings |= {"optimizer": "adam", "learning_rate": 0.03, "epochs": 5}
     rounds = fl.run(out=tmp_path / "rounds", clock="virtual", versions=12, **settings, **ROUNDS)
-    default = fl.run(out=tmp_path / "default", versions=60, **settings, **where)
+    default = fl.run(out=tmp_path / "default", versions=12, **settings, **where)
     assert rounds.accuracy > 0.88
     assert default.accuracy > rounds.accuracy - 0.025
 
@@ -74,17 +74,17 @@ def test_twenty_clients_learn_digits_as_well_as_rounds(tmp_path, where):
 @pytest.mark.parametrize(
     ("tables", "strategy", "quorum"),
     [
-        ({}, "balanced", 20),
+        ({}, "balanced", 100),
         ({"aggregation": {"quorum": 3}}, "balanced", 3),
-        ({"secure_aggregation": {}, "admission": {"norm_factor": 0}}, "paced", 3),
+        ({"secure_aggregation": {}, "admission": {"norm_factor": 0}}, "balanced", 100),
         ({"aggregation": {"strategy": "fedbuff"}}, "fedbuff", 3),
-        ({"aggregation": {"staleness_a": 1.0}}, "fedbuff", 3),
-        ({"aggregation": {"server_learning_rate": 0.1}}, "fedbuff", 3),
-        ({"participation": {"mode": "cohort"}}, "fedbuff", 100),
-        ({"privacy": {"clip_norm": 1.0, "noise_multiplier": 1.0}}, "fedbuff", 3),
+        ({"aggregation": {"staleness_a": 1.0}}, "balanced", 100),
+        ({"aggregation": {"server_learning_rate": 0.1}}, "balanced", 100),
+        ({"participation": {"mode": "cohort"}}, "balanced", 100),
+        ({"privacy": {"clip_norm": 1.0, "noise_multiplier": 1.0}}, "balanced", 100),
     ],
 )
-def test_keys_of_fedbuff_keep_their_meaning(tables, strategy, quorum):
+def test_no_key_chooses_a_strategy(tables, strategy, quorum):
     experiment = Experiment.model_validate({"task": {"clients": 100}, **tables})
     assert experiment.aggregation.strategy == strategy
     assert experiment.quorum == quorum
@@ -95,8 +95,12 @@ def test_keys_of_fedbuff_keep_their_meaning(tables, strategy, quorum):
     [
         (10, {"strategy": "fedbuff"}, "aggregation.quorum = 5 or more"),
         (10, {"strategy": "fedavg"}, "aggregation.quorum = 10 or more"),
-        (20, {"staleness_a": 1.0}, "aggregation.quorum = 7 or more"),
-        (10, {"server_learning_rate": 3.0}, "aggregation.server_learning_rate = 1 or less"),
+        (20, {"strategy": "fedbuff", "staleness_a": 1.0}, "aggregation.quorum = 7 or more"),
+        (
+            10,
+            {"strategy": "fedbuff", "server_learning_rate": 3.0},
+            "server_learning_rate = 1 or less",
+        ),
         (30, {"strategy": "fedbuff", "quorum": 10}, "aggregation.quorum = 15 or more"),
         (10, {"strategy": "fedbuff", "quorum": 5}, None),
         (100, {"strategy": "fedbuff", "max_staleness": 1}, None),
@@ -153,7 +157,7 @@ def test_a_rising_loss_is_a_decline_but_noise_near_zero_is_not(tmp_path):
             return {"loss": super().evaluate(weights)["loss"]}
 
     settings = {"task": Losses, "clients": 20, "clock": "virtual", "progress": False}
-    assert fl.run(out=tmp_path / "good", **settings).summary["decline"] is None
+    assert fl.run(out=tmp_path / "good", versions=25, **settings).summary["decline"] is None
     with pytest.warns(UserWarning, match=r"\(loss .*\) is much worse"):
         fl.run(out=tmp_path / "bad", strategy="fedbuff", versions=40, **settings)
 

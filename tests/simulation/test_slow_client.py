@@ -49,20 +49,21 @@ def simulate(folder, task=Mean, **settings):
 def test_the_default_ends_at_the_mean_of_all_examples(tmp_path, caplog):
     with warnings.catch_warnings(), caplog.at_level(logging.INFO):
         warnings.simplefilter("error")
-        run = simulate(tmp_path, versions=500, keep_updates=True)
+        run = simulate(tmp_path, versions=100, keep_updates=True)
     assert run.summary["loss"] < 0.03**2
     assert "balanced remembers each client's last update" in caplog.text
     assert run.verify(replay=True)
 
 
-@pytest.mark.parametrize(
-    ("settings", "sizes"), [({"mode": "cohort"}, None), (ROUNDS, SIZES)], ids=["default", "fedavg"]
-)
-def test_rounds_say_if_they_ignore_the_sizes(tmp_path, caplog, settings, sizes):
-    with caplog.at_level(logging.INFO):
-        run = simulate(tmp_path, versions=1, **settings)
-    assert run.model["mean"][0] == pytest.approx(np.average(MEANS, weights=sizes) / 2)
-    assert ("all clients count equally" in caplog.text) == (sizes is None)
+@pytest.mark.parametrize("settings", [{"mode": "cohort"}, ROUNDS], ids=["default", "fedavg"])
+def test_cohorts_weigh_by_examples(tmp_path, settings):
+    run = simulate(tmp_path, versions=1, **settings)
+    assert run.model["mean"][0] == pytest.approx(np.average(MEANS, weights=SIZES) / 2)
+
+
+@pytest.mark.filterwarnings("error::UserWarning")
+def test_without_a_memory_rounds_wait_for_the_large_client(tmp_path):
+    assert simulate(tmp_path, versions=20, max_cache_mb=1e-6).summary["loss"] < 0.03**2
 
 
 @pytest.mark.parametrize(
@@ -70,7 +71,7 @@ def test_rounds_say_if_they_ignore_the_sizes(tmp_path, caplog, settings, sizes):
     [
         ({"strategy": "paced"}, "paced does not make up for this"),
         ({"strategy": "fedbuff", "quorum": 6}, "fedbuff does not make up for this"),
-        ({"max_cache_mb": 0.01}, "used the formula of paced"),
+        ({"max_cache_mb": 1e-6, "deadline_s": 1.0}, "miss aggregation.deadline_s"),
     ],
 )
 def test_a_run_says_that_a_client_counts_too_little(tmp_path, capsys, settings, advice):
@@ -91,7 +92,7 @@ def test_a_run_says_that_it_ends_before_the_slow_client_has_had_its_effect(tmp_p
 @pytest.mark.filterwarnings("error::UserWarning")
 def test_with_no_key_the_large_client_has_its_effect_in_seconds_as_in_hours(tmp_path):
     seconds, hours = (
-        simulate(tmp_path / str(unit), devices={"seconds_per_example": unit / 128})
+        simulate(tmp_path / str(unit), devices={"seconds_per_example": unit / 128}, versions=40)
         for unit in (1, 4096)
     )
     assert seconds.summary["loss"] < 0.03**2
@@ -120,7 +121,9 @@ def test_a_large_client_that_never_returns_is_named_and_keeps_its_weight(tmp_pat
             return super().train(weights, client, rng, state)
 
     with pytest.warns(UserWarning, match="failed: client 0"):
-        assert simulate(tmp_path, Leaves, devices=None, slots=1).summary["loss"] < 0.03**2
+        assert (
+            simulate(tmp_path, Leaves, devices=None, slots=1, versions=40).summary["loss"] < 0.03**2
+        )
 
 
 @pytest.mark.parametrize("keys", [{}, ROUNDS, {"keep_state": True}], ids=str)
@@ -134,7 +137,7 @@ def test_a_broken_client_is_kept_out_even_if_it_is_by_far_the_fastest(tmp_path, 
             return ({"mean": np.full(1, 1e4)} if client == "3" else trained), *facts
 
     with pytest.warns(UserWarning, match="client 3 .*never counted.*too_long"):
-        run = simulate(tmp_path, Broken, versions=40, keep_updates=True, **keys)
+        run = simulate(tmp_path, Broken, versions=20, keep_updates=True, **keys)
     assert run.summary["loss"] < 0.1**2
     assert run.verify(replay=True)
 

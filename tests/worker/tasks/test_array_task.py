@@ -71,7 +71,7 @@ def finished(folder: Path) -> Path:
     tables = {
         "experiment": {"versions": 3},
         "task": {"name": "means.py:Means", "clients": 0},
-        "aggregation": {"quorum": 1, "formula": 2},  # without momentum, a version is its update
+        "aggregation": {"strategy": "fedavg"},  # without momentum, a version is its update
         "evaluation": {"every_updates": 0},
         "participation": {"residents": ["lab-3"], "identity": "none"},
     }
@@ -164,7 +164,7 @@ def test_a_task_that_asks_for_the_version_gets_it(tmp_path: Path) -> None:
     # When a task with the argument ``version`` runs for four versions
     run = fl.run(
         task=Dated, clients=1, quorum=1, versions=4, every_updates=1, clock="virtual",
-        out=tmp_path / "run", progress=False, **{"aggregation.staleness": "constant"},
+        out=tmp_path / "run", progress=False, strategy="fedavg",
     )  # fmt: skip
     # Then each training had the number of its base, and each evaluation that of its model
     with closing(LedgerReader(run.folder)) as ledger:
