@@ -6,8 +6,8 @@ examples per second. A quorum or a trigger that the experiment sets replaces bot
 goes on, and its update counts when it arrives. But if ``straggler_wait`` finds too many examples
 far behind, the round waits for them.
 
-A client that is not known to be at work is awaited only for ``PATIENCE`` times its usual duration.
-So nobody waits for the absent.
+Nobody waits for the absent. ``liveness`` knows how long a site or a reported training is present.
+Any other turn is awaited only for ``PATIENCE`` times its client's usual duration.
 
 If you change a rule, extend the oracle in ``tests/aggregator/coordinator/test_rounds.py``.
 """
@@ -102,8 +102,9 @@ class Rounds:
         self._has_fresh = False
         self._judged = None
         # Without a memory, fast clients would fill one small quorum after the other.
-        if self._run.experiment.aggregation.quorum is None or self._run.buffer.remembers:
-            self._run.turns.between_rounds.clear()
+        run = self._run
+        if run.experiment.aggregation.quorum is None or run.buffer.remembers or not run.turns.open:
+            run.turns.between_rounds.clear()
         at_work = self._run.turns.roster.among_any("asked", "working")
         for site in self._run.experiment.residents:
             began = self._began.pop(site, now)
@@ -140,12 +141,14 @@ class Rounds:
         if run.experiment.has_grace:
             least = min(2, run.experiment.in_flight)
             held = run.buffer.held
+            if run.experiment.task.clients and not self._recent_s and now < run.timers.deadline:
+                least = run.experiment.in_flight  # after a restart, the others get new turns first
             if len(held.clients) < least or held.updates < run.experiment.min_updates:
                 return Round(has_quorum=False)
         elif not (is_triggered and self._stragglers.looks_at(run.version)):
             return Round(is_triggered)
         roster = run.turns.roster
-        at_work = len(roster.among("asked")) + len(roster.among("working"))
+        at_work = sum(len(roster.among(state)) for state in ("asked", "working", "new"))
         if self._judged is not None:
             before, has_quorum, stored = self._judged
             wait = Wait._make(stored)
@@ -215,7 +218,7 @@ class Rounds:
     def _missing(self, now: float) -> list[_Missing]:
         run = self._run
         roster, answered = run.turns.roster, run.buffer.held.clients
-        recent = sorted(self._recent_s) or [inf]
+        recent = sorted(self._recent_s) or [run.experiment.deadline_s / PATIENCE]
         usual_s = median(recent)
         low, high = recent[len(recent) // 4], recent[-1 - len(recent) // 4]
         spread = min(_UNKNOWN, high * high / (low * low)) if 0 < low < high else 1.0
@@ -230,7 +233,9 @@ class Rounds:
                 due = began + max(seconds, 2 * (now - began) - seconds)
                 if name not in self._usual_s:
                     due = max(due, began + spread * (now - began))
-                present_until = max(client.until, nextafter(began + PATIENCE * seconds, inf))
+                present_until = client.until
+                if not is_site(name) and client.state == "asked":
+                    present_until = nextafter(began + PATIENCE * seconds, inf)
                 found.append(_Missing(due, present_until, name))
         if run.experiment.has_grace:  # people start their sites one after the other
             found += [_Missing(inf, run.timers.deadline, name) for name in roster.among("new")]

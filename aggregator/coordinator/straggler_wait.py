@@ -76,6 +76,9 @@ class StragglerWait:
         self._remembers = remembers
         is_rationed = experiment.has_rounds and experiment.dp_sgd is not None
         self._allowance = straggler_allowance(experiment, is_rationed)
+        planned = experiment.planned_dp_sgd
+        updates = (planned and planned.trainings or math.inf) * experiment.everybody
+        self._trainings_end_run = updates < experiment.experiment.versions * experiment.quorum
         self._examples: dict[str, int] = {}
         #: The number of the known sizes, and their sum.
         self._total = 0, 0
@@ -115,6 +118,8 @@ class StragglerWait:
             allowance, share = experiment.everybody / experiment.quorum - 1, SMALL_SHARE
         if experiment.has_rounds and experiment.max_staleness is not None:
             allowance = min(allowance, experiment.max_staleness)
+        if experiment.has_rounds and self._trainings_end_run:
+            allowance = 0  # the slow clients would later train alone, against the others' old noise
         behind = {
             name: one
             for name, one in missing.items()

@@ -110,6 +110,10 @@ class Turns(ABC):
             is_listed = client in experiment.residents or not is_site(client)
             if is_listed and self.trainings_left(client) <= 0:
                 self.roster.move(client, "reach limit")
+        if experiment.has_rounds:
+            self.between_rounds = {
+                name for name in self._in_buffer if not (is_site(name) or name in self.roster)
+            }
 
     @property
     @abstractmethod

@@ -27,6 +27,7 @@ from fluffle.aggregator.coordinator.roster import Client, Roster
 from fluffle.aggregator.coordinator.turns import Outlook
 from fluffle.schemas import Experiment
 from fluffle.schemas.consistency.selection_and_trigger import UPDATES
+from fluffle.schemas.tables.participation import separation_of
 
 #: answers: clients may still answer. behind: large clients are far behind. second: the first
 #: version has only one client. undecided: sites have not joined yet. time: only the deadline is
@@ -87,7 +88,8 @@ class DecisionRules:
     clients: int = 0
     #: The size of a round that lacks nobody. 0 if the experiment has a quorum instead.
     whole_round: int = 0
-    #: A masked sum has room for only so many updates.
+    #: A round ends with so many updates. A masked sum has no room for more, and min-separation must
+    #: leave clients for the next rounds.
     most: float = inf
 
     @classmethod
@@ -99,6 +101,9 @@ class DecisionRules:
         needs_failed = keeps_time or strategy_decides or table.on_deadline == "abort"
         has_no_minimum = strategy_decides or experiment.samples_secretly
         is_masked_round = experiment.has_rounds and experiment.secure_aggregation is not None
+        most = experiment.largest_sum if is_masked_round else inf
+        if experiment.has_rounds and (separation := separation_of(experiment.participation)) > 1:
+            most = min(most, experiment.everybody // separation)
         return cls(
             when_full="quorum" if table.trigger == UPDATES else "trigger",
             on_deadline=table.on_deadline,
@@ -109,7 +114,7 @@ class DecisionRules:
             fewest=0 if has_no_minimum else experiment.min_updates_without_failed,
             clients=experiment.everybody,
             whole_round=experiment.quorum if experiment.has_grace else 0,
-            most=experiment.largest_sum if is_masked_round else inf,
+            most=most,
         )
 
 
@@ -151,7 +156,7 @@ def _with_quorum(rules: DecisionRules, situation: Situation, now: float) -> Clos
     if grace and now < latest and situation.updates < rules.most:
         return grace._replace(until=min(grace.until, latest), limit=min(grace.limit, latest))
     if situation.updates < rules.whole_round:
-        return Close("deadline" if grace else "round")
+        return Close("deadline" if grace and now >= latest else "round")
     return Close(rules.when_full)
 
 

@@ -55,7 +55,7 @@ class WaitLog(Observer):
         # Nobody sits through a virtual wait.
         self._first_logged_s = inf if run.clock == "virtual" else _LOGGED_S
         self._say_after_s = self._first_logged_s
-        #: The absent sites when the newest version was made, and whether it has lacked its quorum.
+        #: The absent sites when the newest version was made, and whether it had too few updates.
         self._absent: list[str] = []
         self._was_short = False
         self._quarantined: list[str] = []
@@ -105,9 +105,10 @@ class WaitLog(Observer):
     def _note_absent(self, made: MakeVersion) -> None:
         coordinator = self._coordinator
         before = self._absent
-        self._was_short = made.closed_by in ("deadline", "absences")
+        had_no_quorum = made.closed_by in ("deadline", "absences")
+        self._was_short = had_no_quorum or made.closed_by == "round"
         # Sites start one after the other, so one that is new is news only if a version lacks it.
-        states = _ABSENT if self._was_short else {*_ABSENT} - {"new"}
+        states = _ABSENT if had_no_quorum else {*_ABSENT} - {"new"}
         counted = {update.client for update in coordinator.buffer.closed}
         missing = [site for site in coordinator.experiment.residents if site not in counted]
         self._absent = [site for site in missing if self._state(site) in states]

@@ -60,6 +60,8 @@ FIRST_SIGN_S = 10
 SILENT_S = {"site": 30, "pooled": 90}
 FIRST_TRAINING_S = 600
 LAST_UPDATE_S = 15
+#: Two clients may end a round without the third, unless it is so many versions behind.
+MOST_BEHIND = 3
 #: How often clients report, and how long the event "time passes" lasts.
 REPORT_S = 20
 PASSES_S = 40
@@ -98,7 +100,7 @@ class Player:
 
 class World:
     def __init__(self, tables: dict[str, Any]) -> None:
-        tables = {"experiment": {"versions": 10**6}, "evaluation": {"every_updates": 0}, **tables}
+        tables = {"experiment": {"versions": 100}, "evaluation": {"every_updates": 0}, **tables}
         self.experiment = Experiment.model_validate(tables)
         strategy = make_strategy(self.experiment)
         self.coordinator = Coordinator(self.experiment, strategy, RUN, ResumeState())
@@ -313,6 +315,8 @@ class World:
         assert self.has_enough, self.story("a version has too few updates")
         if self.held < 3 and self.now < self.deadline:
             at_work = [p for p in self.players.values() if p.does == "trains" and p.starts <= 3]
+            if self.experiment.has_grace and self.held >= 2:
+                at_work = [one for one in at_work if self.version - one.base >= MOST_BEHIND]
             assert not at_work, self.story("a version goes on without a client that is at work")
 
     def judge_end(self) -> None:

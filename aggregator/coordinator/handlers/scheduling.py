@@ -141,8 +141,9 @@ class RunScheduler:
         run = self._run
         if not run.turns.between_rounds or self._rounds.has_spares(now):
             return True
-        roster = run.turns.roster
-        at_work = len(roster.among("asked")) + len(roster.among("working"))
+        present = run.turns.roster.among_any("asked", "working")
+        sites = [present[site] for site in run.experiment.residents if site in present]
+        at_work = len(run.turns.open) + sum(site.until > now for site in sites)
         if not run.experiment.has_grace and not at_work:
             return True
         quorum = run.experiment.aggregation.quorum or self._min_updates

@@ -120,7 +120,7 @@ def test_a_concurrent_run_asks_a_failed_client_once_for_each_version() -> None:
     driver = Driver()
     assert not driver.assigned(driver.give(failure(turn_of(driver, "2"))))
     decided = answer_until_decided(driver, set())
-    assert decided.closed_by == "quorum"
+    assert clients_in(decided, driver) == set("01345")
     assert [turn.client for turn in driver.assigned(driver.log)].count("2") == 2
 
 

@@ -99,11 +99,16 @@ def test_the_quorum_closes_the_buffer_and_every_arrival_opens_a_new_turn() -> No
     assert order.index(MakeVersion) < order.index(Publish) < order.index(Assign)
 
 
-def test_a_client_has_at_most_one_open_turn_and_concurrency_is_kept() -> None:
-    driver = Driver(task={"clients": 20}, participation={"concurrency": 8})
+@pytest.mark.parametrize("aggregation", [{}, ASYNC])
+def test_a_client_has_at_most_one_open_turn_and_concurrency_is_kept(
+    aggregation: dict[str, Any],
+) -> None:
+    driver = Driver(task={"clients": 20}, participation={"concurrency": 8}, aggregation=aggregation)
     for _ in range(50):
         open_clients = [a.client for a, _ in driver.coordinator.turns.open.values()]
-        assert len(open_clients) == len(set(open_clients)) == 8
+        # In a round, a client keeps its place after its answer.
+        answered = 0 if aggregation else driver.coordinator.buffer.size
+        assert len(open_clients) == len(set(open_clients)) == 8 - answered
         driver.give()
 
 
@@ -229,7 +234,7 @@ def test_one_that_comes_back_to_hands_that_may_hold_only_one_is_recorded_at_once
 
 
 def test_staleness_is_counted_and_bounded() -> None:
-    driver = Driver(aggregation={"quorum": 1, "max_staleness": 1})
+    driver = Driver(aggregation={"quorum": 1, "max_staleness": 1, **ASYNC})
     old = driver.update()
     older = driver.update()
     driver.give()

@@ -125,7 +125,7 @@ def test_a_client_that_always_fails_does_not_fail_the_run(tmp_path):
     assert read_run_meta(OneIsEmpty(tmp_path, **limited(2)).finish())["status"] == "finished"
 
 
-@pytest.mark.parametrize(("sites", "versions"), [("abc", 20), ("abcde", 10)])
+@pytest.mark.parametrize(("sites", "versions"), [("abc", 20), ("abcde", 11)])
 def test_a_resume_must_keep_the_planned_trainings(tmp_path, sites, versions):
     SiteFederation(tmp_path, "abc", experiment={"versions": 10}, dp_sgd=DP_SGD).die()
     changed = {"experiment": {"versions": versions}}

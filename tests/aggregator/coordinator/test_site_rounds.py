@@ -79,7 +79,7 @@ def test_the_log_names_a_site_that_hangs_and_then_dies(
     tmp_path: Path, mode: str, said: list[str]
 ) -> None:
     run = SiteFederation(tmp_path, "abc", mode=mode, experiment={"versions": 3})
-    run.train("c", train_s=100)
+    run.train("c", train_s=100, examples=120)  # more than half of the examples
     for site in "abab":
         run.train(site)
     for _ in range(40):

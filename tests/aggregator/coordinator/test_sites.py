@@ -159,7 +159,7 @@ def test_a_site_cannot_make_version_0() -> None:
 
 
 def test_a_stale_update_of_a_resident_is_welcome_up_to_max_staleness() -> None:
-    sites = Sites(aggregation={"quorum": 1, "max_staleness": 1})
+    sites = Sites(aggregation={"quorum": 1, "max_staleness": 1, "strategy": "fedbuff"})
     for _ in range(2):
         sites.send("hospital-7")
     effects = sites.send("lab-3", base_version=1)

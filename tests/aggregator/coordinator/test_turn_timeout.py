@@ -47,7 +47,7 @@ def test_only_the_first_answer_counts_and_only_to_what_was_asked() -> None:
 def test_a_lost_turn_costs_as_much_as_a_few_turns_and_not_ten_minutes() -> None:
     # Given six clients in flight, whose turns take four seconds
     driver = Driver(
-        aggregation={"quorum": 3, "deadline_s": 1e6},
+        aggregation={"quorum": 3, "deadline_s": 1e6, "strategy": "fedbuff"},
         task={"clients": 200},
         participation={"concurrency": 6},
     )
@@ -67,6 +67,16 @@ def test_a_lost_turn_costs_as_much_as_a_few_turns_and_not_ten_minutes() -> None:
     late = driver.give(driver.update(lost))
     assert only(Hold, late).update_id == lost.assignment_id
     assert driver.coordinator.turns.timeout.seconds > 60
+
+
+def test_a_lost_turn_holds_a_round_of_the_default_only_as_long_as_a_few_turns() -> None:
+    driver = Driver(task={"clients": 200}, participation={"concurrency": 6})
+    lost = driver.turn()
+    driver.now += 4
+    for _ in range(5):
+        driver.give()
+    assert only(RecordDropouts, driver.wait(8.1)).assignments == [lost]
+    assert driver.coordinator.version == 1
 
 
 def test_a_queue_in_front_of_few_slots_is_no_dropout() -> None:

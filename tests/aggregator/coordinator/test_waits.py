@@ -7,6 +7,7 @@ import pytest
 
 from fluffle.aggregator.coordinator import hang_detection, roster
 from fluffle.aggregator.coordinator.effects import MakeVersion, RecordDropouts
+from fluffle.aggregator.coordinator.straggler_wait import LAPS
 from fluffle.aggregator.ledger.view import open_ledger
 from fluffle.aggregator.observers.live_status import StatusObserver
 from fluffle.aggregator.verify import verify
@@ -64,16 +65,26 @@ def test_the_oracle_notices_a_wrong_rule(monkeypatch, table, name, value, fault)
         explore(SETTINGS["sites"], 4, without=("declines",))
 
 
-def only_c_is_missing(folder, earlier_s=None, **tables):
-    """earlier_s: how long an earlier training of c has taken."""
+def only_c_is_missing(folder, earlier_s=None, examples=50, **tables):
+    """earlier_s, examples: of an earlier training of c. The others have 50 examples each."""
     run = SiteFederation(folder, "abc", **tables)
     for site in "abc":
         run.tell(site, "joined")
     if earlier_s is not None:
-        run.train("c", train_s=earlier_s)
+        run.train("c", train_s=earlier_s, examples=examples)
         others_answer(run)
-    others_answer(run)
+    leave_c_behind(run)
     return run
+
+
+def leave_c_behind(run):
+    """The others answer until a version waits for c. With a grace period, the first ones do not."""
+    for _ in range(LAPS + 1):
+        others_answer(run)
+        run.wait(0.125)
+        if run.coordinator.buffer.size:
+            return
+    pytest.fail("no version waits for c")
 
 
 def others_answer(run):
@@ -142,8 +153,19 @@ def test_a_site_that_makes_progress_is_awaited_for_hours_after_trainings_of_seco
     run.train("c", train_s=8 * HOUR)
     assert len(run.coordinator.buffer.closed) == 3
     # Its steps were counted, so the long training does not make the next hang long
-    others_answer(run)
+    leave_c_behind(run)
     assert seconds_until_version(run, lambda s: run.report("c", s, True), HOUR) == 50
+
+
+@MODES
+@pytest.mark.parametrize("has_begun", [False, True])
+def test_a_large_site_that_dies_is_not_awaited_as_long_as_its_trainings_take(
+    tmp_path, mode, has_begun
+):
+    run = only_c_is_missing(tmp_path, earlier_s=HOUR, examples=120, mode=mode)
+    if has_begun:
+        run.report("c", 0)
+    assert seconds_until_version(run, lambda _: None, 100) == (50 if has_begun else 25)
 
 
 def test_sites_whose_work_ends_at_the_same_moment_are_not_absent(tmp_path):
@@ -167,7 +189,7 @@ def test_a_site_that_crashes_in_each_training_and_restarts_is_given_up(tmp_path,
         run.tell("c", "joined")
         run.report("c", 0)
 
-    run = only_c_is_missing(tmp_path)
+    run = only_c_is_missing(tmp_path, earlier_s=100, examples=120)
     assert seconds_until_version(run, restart, HOUR) <= 100
     assert any("without c (restarts" in line for line in said)
 
@@ -196,7 +218,7 @@ def test_the_first_site_that_starts_does_not_finish_the_run_alone(tmp_path):
 
 
 def test_a_restarted_aggregator_knows_how_long_a_site_trains(tmp_path):
-    run = only_c_is_missing(tmp_path, earlier_s=100)
+    run = only_c_is_missing(tmp_path, earlier_s=100, examples=120)
     run.service.leader.pause()
     run.die()
     run.start()
@@ -208,7 +230,7 @@ def test_a_restarted_aggregator_knows_how_long_a_site_trains(tmp_path):
     [
         ({"min_updates": 3}, "aggregation.min_updates"),
         ({"strategy": "median"}, "aggregation.byzantine_updates"),
-        ({"on_deadline": "extend"}, "aggregation.on_deadline"),
+        ({"on_deadline": "extend", "quorum": 3}, "aggregation.on_deadline"),
     ],
 )
 def test_the_smallest_number_holds_without_a_site_and_the_status_says_so(
@@ -236,8 +258,12 @@ def test_an_organiser_shortens_a_wait_and_continues_the_run(tmp_path, mode):
     run.die()
     table = run.experiment.aggregation.model_copy(update={"deadline_s": 50.0})
     run.experiment = run.experiment.model_copy(update={"aggregation": table})
+    version = run.coordinator.version
     run.start()
-    assert seconds_until_version(run, lambda s: run.report("c", HOUR + s), HOUR) == 50
+    for passed_s in (0, 25):
+        run.report("c", HOUR + passed_s)
+        run.wait(25)
+    assert run.coordinator.version == version + 1
     run.die()
     with open_ledger(tmp_path) as ledger:
         assert verify(ledger) == []
