@@ -76,8 +76,8 @@ class StragglerWait:
         self._remembers = remembers
         is_rationed = experiment.has_rounds and experiment.dp_sgd is not None
         self._allowance = straggler_allowance(experiment, is_rationed)
-        planned = experiment.planned_dp_sgd
-        updates = (planned and planned.trainings or math.inf) * experiment.everybody
+        trainings = experiment.dp_sgd.trainings if experiment.dp_sgd else None
+        updates = (trainings or math.inf) * experiment.everybody
         self._trainings_end_run = updates < experiment.experiment.versions * experiment.quorum
         self._examples: dict[str, int] = {}
         #: The number of the known sizes, and their sum.
@@ -116,8 +116,9 @@ class StragglerWait:
         allowance, share = self._allowance, LARGE_SHARE
         if experiment.has_rounds and not self._remembers():
             allowance, share = experiment.everybody / experiment.quorum - 1, SMALL_SHARE
-        if experiment.has_rounds and experiment.max_staleness is not None:
-            allowance = min(allowance, experiment.max_staleness)
+        limit = experiment.max_staleness
+        if experiment.has_rounds and limit is not None and limit <= allowance:
+            allowance, share = limit, SMALL_SHARE  # a later update would be rejected
         if experiment.has_rounds and self._trainings_end_run:
             allowance = 0  # the slow clients would later train alone, against the others' old noise
         behind = {

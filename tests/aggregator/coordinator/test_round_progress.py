@@ -83,6 +83,8 @@ def test_a_run_ends_and_each_client_that_works_counts(seed):
         **rng.choice([{}, PRIVATE]),
     )
     dead, failing = ([name] if rng.random() < 0.4 else [] for name in (names[-1], "0"))
+    if "selection" in participation and "min_updates" in aggregation:
+        failing = []  # without two of nine clients, the third version would have only one
     counted = play(run, {name: rng.lognormvariate(1, 0.5) for name in names}, dead, failing)
     assert {*counted} == {*names} - {*dead, *failing}
 
@@ -95,7 +97,9 @@ def test_sites_that_are_always_at_work_do_not_keep_pooled_clients_from_their_tur
     assert min(counted.values()) >= 5
 
 
-@pytest.mark.parametrize("aggregation", [{"min_updates": 3}, {"quorum": 3, "on_deadline": "extend"}])
+@pytest.mark.parametrize(
+    "aggregation", [{"min_updates": 3}, {"quorum": 3, "on_deadline": "extend"}]
+)
 def test_pooled_clients_train_on_if_the_version_lacks_a_dead_site(aggregation):
     run = Sites(
         experiment={"versions": 3},
