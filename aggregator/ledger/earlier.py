@@ -53,6 +53,8 @@ def aggregation_as_begun(
     before = stored.aggregation
     if table.deadline_s is None and before.deadline_s == DEADLINE_S:
         table = table.model_copy(update={"deadline_s": DEADLINE_S})
+    if stored.experiment.name == "mnist" and (before.quorum, table.quorum) == (3, None):
+        table = table.model_copy(update={"quorum": 3})  # as in the built-in file up to 0.9.0
     if before.strategy in _EARLIER_DEFAULTS and "strategy" not in table.model_fields_set:
         # The experiment has lost the keys that today's default lacks.
         lost = {*own_keys(type(before))} - {"server_learning_rate"}

@@ -24,13 +24,13 @@ run: run
 
 # The experiment file; see docs/reference.
 experiment: |
-  # Ten clients with 6,000 MNIST images each train a small network at the same time. A new version is
-  # made after three updates or ten seconds.
+  # Ten clients with 6,000 MNIST images each train a small network at the same time. Each round makes
+  # a new version.
 
   [experiment]
   name = "mnist"
   seed = 42
-  versions = 150
+  versions = 45
 
   [task]
   name = "mnist-mlp"
@@ -46,11 +46,7 @@ experiment: |
   learning_rate = 0.001
 
   [participation]
-  mode = "concurrent"          # a client trains again as soon as its update arrives
-
-  [aggregation]
-  quorum = 3
-  deadline_s = 10.0
+  mode = "concurrent"          # a late client holds nobody up, and counts when it arrives
 
   [evaluation]
   every_updates = 10           # on the 10,000 test images

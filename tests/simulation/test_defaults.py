@@ -176,6 +176,7 @@ def test_a_run_of_fedbuff_continues_with_fedbuff(tmp_path, caplog):
 @pytest.mark.parametrize(
     ("name", "earlier", "settings"),
     [
+        ("mnist", {"quorum": 3, "deadline_s": 10.0, "versions": 150}, {}),
         ("mnist", {"strategy": "fedbuff"}, {}),
         ("mnist", {"strategy": "fedavg", "staleness": "polynomial"}, {"strategy": "fedavg"}),
         ("seed", {"averages": None}, {}),
