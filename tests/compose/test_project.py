@@ -66,7 +66,9 @@ def project() -> Iterator[Path]:
 def test_a_pytorch_project_is_trained_with_its_package_and_without_tensorflow(project, tmp_path):
     stack = Stack(tmp_path, os.getuid(), os.getgid())
     strategy = {"FLUFFLE_AGGREGATION__STRATEGY": f"{STRATEGY}:MyStrategy"}
-    stack.configure(PROJECT=project.name, EXPERIMENT="", **strategy)
+    stack.configure(
+        PROJECT=project.name, EXPERIMENT="", FLUFFLE_EXPERIMENT__VERSIONS=20, **strategy
+    )
     try:
         up = ("up", "--scale", "worker=2", "--exit-code-from", "aggregator")
         stack.compose(*up, timeout_s=1700.0)
