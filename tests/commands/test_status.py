@@ -116,7 +116,7 @@ def test_a_run_of_sites_alone_shows_no_turns_in_flight(tmp_path: Path) -> None:
     federation = Federation(tmp_path, task={"clients": 0}, participation=RESIDENTS)
     with Display("run", quiet=True) as display:
         shown = dict(display.fields(federation.service))
-    assert shown["buffer"] == "0 of 2"
+    assert shown["buffer"] == "0 updates"
     assert "in flight" not in shown
     registry = new_registry()
     AggregatorMetrics(registry, federation.folder).service = federation.service

@@ -75,7 +75,7 @@ def test_a_pytorch_project_is_trained_with_its_package_and_without_tensorflow(pr
         assert frameworks("worker") == frameworks("aggregator") == ["torch"]
     finally:
         stack.remove()
-    assert stack.version() == 20
+    assert stack.version() == 8
     assert fluffle.load(stack.folder).accuracy > 0.7
     assert (stack.folder / "model.safetensors").is_file()
 

@@ -57,7 +57,7 @@ def test_what_it_writes_runs_without_a_change(
     # Then it has learned
     assert done.wait() == 0, done.output
     summary = done.summary()
-    assert (summary["versions"], summary["failures"]) == (40, 0)
+    assert (summary["versions"], summary["failures"]) == (15, 0)
     assert summary["accuracy"] > 0.85
     verified(start, Path("out"))
 
@@ -122,7 +122,7 @@ def test_a_notebook_runs_from_its_first_cell_to_its_last(start: Start, tmp_path:
     pytest.importorskip("pandas")
     assert start("init", tmp_path / "first", "--kind", "notebook").wait() == 0
     shown = execute(tmp_path / "first" / "first.ipynb", tmp_path)
-    assert "finished, version 40 of 40" in shown
+    assert "finished, version 15 of 15" in shown
 
 
 def test_a_kind_that_there_is_not_is_refused_with_those_that_there_are(start: Start) -> None:

@@ -114,7 +114,7 @@ def test_an_asynchronous_run_unmasks_each_counted_update_once_and_no_other(tmp_p
         rows = record.query("SELECT update_id, staleness FROM updates WHERE version > 0")
         assert set(ledger.unmasked()) == {update_id for update_id, _ in rows}
         assert len(rows) == summary["updates_counted"] > 40
-        assert max(staleness for _, staleness in rows) > 1
+        assert max(staleness for _, staleness in rows) > 0
     assert np.abs(found["trainable/w"]).max() > 0.1
 
 

@@ -33,7 +33,8 @@ def kept(folder: Path) -> list[int]:
 
 def spoiled(folder: Path, **aggregation: Any) -> Path:
     """A run of 40 versions. Version 14 has the first update of "late"; the aggregator restarts."""
-    run = SiteFederation(folder, ["early", "late"], aggregation={"quorum": 1, **aggregation})
+    each_alone = {"strategy": "fedbuff", "quorum": 1}
+    run = SiteFederation(folder, ["early", "late"], aggregation=each_alone | aggregation)
     for version in range(40):
         run.train("late" if version in (13, 22) else "early")
         if version == 25:
