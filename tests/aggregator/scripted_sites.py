@@ -82,11 +82,9 @@ class SiteFederation(Federation):
         )
         self.worker.submit(Envelope.of(update, headers))
         self.settle()
-        coordinator = self.coordinator
-        is_full = coordinator.buffer.size >= self.experiment.quorum
-        has_version = is_full or coordinator.version < coordinator.version
+        is_full = self.coordinator.buffer.size >= self.experiment.quorum
         # A round waits for all answers of this moment.
-        if has_version and self.service.call_at == nextafter(self.now, inf):
+        if is_full and self.service.call_at == nextafter(self.now, inf):
             self.now = self.service.call_at
             self.settle()
 

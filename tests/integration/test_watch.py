@@ -192,7 +192,9 @@ def test_a_finished_run_has_round_ticks_its_deciding_metric_and_no_time_left(
 
 def write_sites(folder, accuracies):
     """A run whose sites share these accuracies from version 5 on, and lower ones before."""
-    federation = SiteFederation(folder, [*accuracies], evaluation={"every_updates": 0})
+    federation = SiteFederation(
+        folder, [*accuracies], mode="cohort", evaluation={"every_updates": 0}
+    )
     for version in range(1, 7):
         for site in accuracies:
             federation.train(site)
