@@ -26,6 +26,7 @@ class Means(fl.ArrayTask):
 """
 EXPERIMENT = """
 experiment.versions = 1
+evaluation.every_updates = 0
 task = {name = "means.py:Means", clients = 0}
 participation = {residents = ["north", "south", "west"], mode = "cohort"}
 aggregation = {strategy = "fedavg", deadline_s = 600.0}
