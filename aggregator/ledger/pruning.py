@@ -1,7 +1,9 @@
 """Deletes the old rows of an endless run, so that its ledger stops growing.
 
 A version stays or goes whole, with its updates and results. So all that stays can be verified. Of
-the old versions, these stay: those for a rollback, the best one, and each site's first and last.
+the old versions, these stay: those for a rollback, the best one, those that sites use, and each
+site's first and last.
+
 The totals of updates, bytes, rejections and failures stay right. No epsilon depends on the deleted
 rows, because a run that has one cannot be endless.
 """
@@ -58,7 +60,7 @@ def prune(ledger: LedgerReader, db: sqlite3.Connection, newest: int, keep: int) 
 
 
 def _staying(ledger: LedgerReader, newest: int) -> set[int]:
-    versions = set(log_spaced_versions(newest))
+    versions = {*log_spaced_versions(newest), *ledger.versions_in_use()}
     spans = "SELECT MIN(version), MAX(version) FROM updates WHERE version > 0 GROUP BY client"
     for first, last in ledger.query(spans):
         versions |= {first - 1, first, last}

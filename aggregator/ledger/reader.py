@@ -41,6 +41,7 @@ from fluffle.aggregator.ledger.weights_store import WeightsStore
 from fluffle.aggregator.strategies.methods.balanced.strategy import has_delta_cache, without_sites
 from fluffle.schemas import ClientUpdate, Experiment, Tensors, UserError, decode
 from fluffle.schemas.messages import INITIALISE, assignment_id, client_of, state_name
+from fluffle.schemas.wire.update_facts import from_json
 
 LEDGER = "ledger.sqlite"
 _JOURNAL = f"{LEDGER}-journal"
@@ -274,6 +275,25 @@ class LedgerReader:
             return None
         version, file, _ = json.loads(known)
         return version, file
+
+    def versions_in_use(self) -> list[int]:
+        """Returns the version that each site uses, by its last update. A site that names none uses
+        what it has received. A site that is further behind has not judged the new versions.
+        """
+        facts, join = "NULL", ""
+        if self.has_optional_facts():
+            facts, join = "facts", "LEFT JOIN optional_facts USING (update_id)"
+        rows = self.query(
+            f"SELECT client, MAX(base_version), {facts} FROM updates {join}"
+            " WHERE (version IS NULL OR version >= ?) AND turn > 0 GROUP BY client",
+            self.latest_version() - 1,
+        )
+        newest = max((base for _, base, _ in rows), default=0)
+        return [
+            from_json(text).get("version_in_use", base)
+            for _, base, text in rows
+            if base >= newest - 1
+        ]
 
     def departures(self) -> dict[int, list[str]]:
         """Returns the sites that were removed or have withdrawn, by the last version before."""

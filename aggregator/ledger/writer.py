@@ -495,6 +495,9 @@ class Ledger(RunEntry):
 
     def _needed_files(self, keep: int) -> set[str]:
         older = self._older.files(self.latest_version()) if self._older is not None else set()
+        for version in {*self.versions_in_use()} if self._is_endless else ():
+            rows = self.query("SELECT file FROM versions WHERE version = ?", version)
+            older |= {file for (file,) in rows}
         return needed_files(self, keep, self.keeps_updates) | older
 
     def _add_entries(self, files: Mapping[str, str]) -> None:

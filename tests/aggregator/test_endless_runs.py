@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shutil
 import sqlite3
 from contextlib import closing
 from pathlib import Path
@@ -161,11 +162,11 @@ def test_pruning_bounds_the_ledger_and_changes_no_result(
 
 
 @pytest.mark.slow
-def test_the_centre_follows_the_version_that_most_sites_use(tmp_path: Path) -> None:
-    run = GrowingSites(tmp_path, 3, task={"name": "absent.py:Shop"})
+@pytest.mark.parametrize("task", ["none", pytest.param("absent.py:S", marks=pytest.mark.nightly)])
+def test_the_centre_follows_the_version_that_most_sites_use(tmp_path: Path, task: str) -> None:
+    run = GrowingSites(tmp_path, 3, task={"name": task})
 
     def follow() -> int:
-        run.service.pause()
         update_current(tmp_path, run.experiment, tmp_path)
         return int(json.loads((tmp_path / "current/version.json").read_text())["version"])
 
@@ -177,4 +178,5 @@ def test_the_centre_follows_the_version_that_most_sites_use(tmp_path: Path) -> N
     run.shops["shop-1"].fault = lambda fields: fields.update(version_in_use=good)
     run.append("shop-2", 2000, -SLOPES)
     run.learn()
+    shutil.rmtree(tmp_path / ".current")  # as if the centre had been too slow for this version
     assert follow() == good < run.coordinator.version

@@ -77,7 +77,8 @@ class RunScheduler:
         while self.wait is None and run.phase == "running":
             if run.rest.goes_on(now):
                 run.timers.decide_at = run.rest.until
-                yield from self._checkpoints.save_if_enough()
+                if run.buffer.unrecorded:  # the answers say which version the sites use
+                    yield from self._checkpoints.save()
                 return
             self._rounds.start_first(now)
             # Decide before turns are issued, so that new turns can train for the next version.

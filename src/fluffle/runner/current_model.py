@@ -19,7 +19,8 @@ from pathlib import Path
 from statistics import median_low
 from tempfile import TemporaryDirectory
 
-from fluffle.aggregator.ledger.facts.sites import sites
+import numpy as np
+
 from fluffle.aggregator.ledger.view import open_ledger
 from fluffle.aggregator.service import AggregatorService
 from fluffle.base.errors import UserError
@@ -29,12 +30,13 @@ from fluffle.base.memory import memory
 from fluffle.runner.child_process import Answer, call_in_subprocess
 from fluffle.runner.final_models import LEAST_BYTES
 from fluffle.schemas import Experiment
+from fluffle.worker.tasks.named_arrays import write_npz
 
 _warn = WarnOnce(logging.getLogger(__name__))
 
 CURRENT = "current"
 _FACTS = "version.json"
-#: Following takes at most this share of the time, and looks at most every so many seconds.
+#: While the run learns, following takes at most this share of the time.
 _SHARE = 0.2
 _EVERY_S = 2.0
 
@@ -45,15 +47,19 @@ def following(service: AggregatorService, code: Path) -> Iterator[None]:
     done = threading.Event()
 
     def follow() -> None:
-        pause_s = _EVERY_S
-        while not done.wait(pause_s):
-            started = time.monotonic()
-            if service.coordinator is not None:
+        due, has_failed = 0.0, False
+        while not done.wait(_EVERY_S):
+            started, coordinator = time.monotonic(), service.coordinator
+            if coordinator is None:
+                continue
+            if started >= due or (coordinator.rest.since is not None and not has_failed):
                 try:
                     update_current(service.folder, service.experiment, code)
+                    has_failed = False
                 except (UserError, OSError) as error:
                     _warn(f"{service.folder / CURRENT} was not replaced: {error}")
-            pause_s = max(_EVERY_S, (time.monotonic() - started) / _SHARE)
+                    has_failed = True
+                due = started + (time.monotonic() - started) / _SHARE
 
     thread = threading.Thread(target=follow, name="current model", daemon=True)
     if service.experiment.experiment.is_endless:
@@ -93,14 +99,19 @@ def update_current(folder: Path, experiment: Experiment, code: Path) -> None:
 def _version_in_use(folder: Path) -> int | None:
     """Returns None for version 0, and if the version's weights were deleted."""
     with open_ledger(folder) as ledger:
-        trained = [(one.version, one.keeps) for one in sites(ledger) if one.version is not None]
-        newest = max((base for base, _ in trained), default=0)
-        # A site that is further behind is absent, and has not judged the new versions.
-        used = [base if keeps is None else keeps for base, keeps in trained if base >= newest - 1]
-        version = median_low(used or [0])
+        version = median_low(ledger.versions_in_use() or [0])
         files = ledger.query("SELECT file FROM versions WHERE version = ?", version)
         is_there = any((ledger.store.folder / file).exists() for (file,) in files)
         return version if version and is_there else None
+
+
+def _drop_groups(file: Path) -> None:
+    """Name the arrays as a site does. Only numbered ones need their group, as in trainable/0."""
+    with np.load(file) as stored:
+        own = {name.partition("/")[2]: stored[name] for name in stored}
+        has_names = len(own) == len(stored) and not any(map(str.isdecimal, own))
+    if has_names:
+        write_npz(own, file)
 
 
 def _export(experiment: Experiment, run: str, files: str, wanted: str) -> Answer:
@@ -115,6 +126,7 @@ def _export(experiment: Experiment, run: str, files: str, wanted: str) -> Answer
     file, trouble = "model.npz", "" if wanted == "model" else "too little memory is free"
     try:
         export(folder, "npz", str(version), Path(files, file))
+        _drop_groups(Path(files, file))
         if kind != "npz":
             file = export(folder, kind, str(version), Path(files, f"model.{kind}")).name
     except UserError as error:
