@@ -10,6 +10,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+from fluffle.schemas.tables.aggregation import is_retired
+
 #: The preview of 0.1.0 stored this key for every strategy. Later releases store this key only for
 #: fedasync, whose rules have not changed.
 _OF_FIRST = "mixing"
@@ -38,13 +40,10 @@ def upgrade_tables(document: Mapping[str, Any]) -> Mapping[str, Any]:
         return document
     strategy = table.get("strategy")
     mode = (document.get("participation") or {}).get("mode")
-    if strategy == "balanced":
-        table = {key: value for key, value in table.items() if key != "running_statistics"}
-        if mode == "cohort":  # FedAvg in all formulas
-            table.pop("formula", None)
-        first = {} if mode == "cohort" else {"formula": 1}
-        return {**document, "aggregation": first | table}
-    if strategy == "paced":
+    if (strategy, mode) == ("balanced", "cohort"):  # FedAvg in all formulas
+        table = {key: value for key, value in table.items() if not is_retired(key, value)}
+        return {**document, "aggregation": table}
+    if strategy in ("balanced", "paced"):
         return {**document, "aggregation": {"formula": 1, **table}}
     if _OF_FIRST not in table:
         return document

@@ -76,8 +76,9 @@ class RunEntry(Database):
                 self._check_same(stored, experiment, clock)
                 refuse_newer(self.folder, self.latest_version(), int(self.meta["epoch"]))
                 self._note_departures(set(stored.residents) - set(experiment.residents))
-                if self.latest_version() >= 0:  # it keeps its formula until ``leave_formula``
-                    experiment = with_formula(experiment, retired_formula(stored))
+                if retired_formula(stored) and self.latest_version() >= 0:
+                    keys = stored.aggregation.model_dump(include={"formula", "running_statistics"})
+                    experiment = with_formula(experiment, **keys)  # until ``leave_formula``
             self._set(experiment=experiment.model_dump_json(exclude_none=True))
             if stored is None:
                 self._set(clock=clock, run_id=run_id, run_started=run_started, epoch=0)

@@ -209,7 +209,8 @@ def _awaits_trainings(table: Mapping[str, Any]) -> bool:
 
 def is_retired(key: str, value: object) -> bool:
     """Returns whether this key has chosen among earlier rules of the default strategy."""
-    return key == "running_statistics" or (key == "formula" and value != FORMULA)
+    today = {"formula": FORMULA, "running_statistics": None}
+    return key in today and value != today[key]
 
 
 def parse_aggregation(value: Any, info: ValidationInfo) -> Any:

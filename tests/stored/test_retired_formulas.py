@@ -81,7 +81,8 @@ def test_a_simulation_that_is_killed_after_the_change_returns_to_its_checkpoint(
 def test_a_finished_run_keeps_its_formula() -> None:
     run = Path("runs/default-virtual")
     go_on(run.name)
-    assert fl.load(run).experiment.aggregation.formula == 5
+    table = fl.load(run).experiment.aggregation
+    assert (table.formula, table.running_statistics) == (5, "fresh")
     assert "formula_since" not in meta_of(run)
 
 

@@ -24,11 +24,14 @@ def retired_formula(experiment: Experiment) -> int | None:
     return formula if table.strategy == DEFAULT and formula != FORMULA else None
 
 
-def with_formula(experiment: Experiment, formula: int | None = None) -> Experiment:
-    """Returns the experiment with this retired formula, or else with today's."""
+def with_formula(
+    experiment: Experiment, formula: int = FORMULA, running_statistics: str | None = None
+) -> Experiment:
+    """Returns the experiment with these keys, if its strategy is balanced."""
     if experiment.aggregation.strategy != DEFAULT:
         return experiment
-    table = experiment.aggregation.model_copy(update={"formula": formula or FORMULA})
+    keys = {"formula": formula, "running_statistics": running_statistics}
+    table = experiment.aggregation.model_copy(update=keys)
     return experiment.model_copy(update={"aggregation": table})
 
 

@@ -123,6 +123,8 @@ class BalancedParameters(Parameters):
     max_cache_mb: Positive | None = None
     #: The number under which a run's folder records the rule. Only stored runs have another one.
     formula: Literal[1, 2, 3, 4, 5, 6] = FORMULA
+    #: Has no effect. Only stored runs with another formula have a value.
+    running_statistics: Literal["fresh", "all"] | None = None
 
     def default_quorum(self, clients: int) -> int:
         """Returns the size of a round. Up to formula 5, a round had five versions."""
