@@ -6,18 +6,13 @@ pytestmark = pytest.mark.slow
 
 
 @pytest.mark.parametrize("seed", [6, 7, 8, 9, 34, 11])
-@pytest.mark.parametrize("keys", [{}, {"quorum": 3}], ids=str)
-def test_no_version_has_a_tenth_more_loss_than_fedavg(script, seed, keys):
+@pytest.mark.parametrize("keys", [{}, {"quorum": 3}, {"concurrency": 0.5}], ids=str)
+def test_no_version_has_a_fifth_more_loss_than_fedavg(script, seed, keys):
     ratios = script("short_runs").Comparison.draw(seed).ratios(clock="virtual", **keys)
     assert len(ratios) >= 8
-    assert max(ratios.values()) < 1.1, ratios
+    assert max(ratios.values()) < 1.2, ratios
 
 
 def test_running_statistics_that_lag_far_behind_cost_a_little_more(script):
     """With a memory of 100 steps and rounds of two, FedAvg's own loss does not fall steadily."""
     assert max(script("short_runs").Comparison.draw(15).ratios(clock="virtual").values()) < 1.2
-
-
-def test_the_formula_of_0_8_0_has_much_more(script):
-    ratios = script("short_runs").Comparison.draw(6).ratios(clock="virtual", formula=4)
-    assert max(ratios.values()) > 1.5

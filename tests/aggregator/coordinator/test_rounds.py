@@ -36,6 +36,7 @@ class Run:
         self.seconds, self.gone = seconds, gone
         self.examples = examples or [10] * len(seconds)
         self.optima = np.random.default_rng(0).normal(1, 1, (len(seconds), 20))
+        more = keys.pop("tables", {})
         sites = [f"s{number}" for number in range(len(seconds)) if has_sites]
         tables = {
             "experiment": {"versions": versions},
@@ -44,7 +45,7 @@ class Run:
             "aggregation": keys,
             "evaluation": {"every_updates": 0},
         }
-        self.experiment = experiment = Experiment.model_validate(tables)
+        self.experiment = experiment = Experiment.model_validate(tables | more)
         self.coordinator = Coordinator(experiment, make_strategy(experiment), RUN, ResumeState())
         self.idle = dict.fromkeys(sites, -1)
         self.coming, self.numbers, self.trainings = [], count(), Counter()
@@ -116,19 +117,18 @@ class Run:
 
 
 @KINDS
-@pytest.mark.parametrize("clients", [2, 3, 4, 5, 10, 23, 40])
-def test_equal_clients_train_in_whole_rounds_and_the_versions_keep_their_work(clients, has_sites):
-    run = Run([1.0] * clients, has_sites)
+@pytest.mark.parametrize("clients", [1, 2, 3, 4, 5, 10, 23, 100])
+def test_equal_clients_train_in_whole_rounds_of_one_version(clients, has_sites):
+    run = Run([1.0] * clients, has_sites, versions=8)
     assert set(Counter(run.starts).values()) == {clients}
-    work = 30 * run.experiment.quorum
-    assert work - clients <= sum(run.sizes) <= work
+    assert (run.sizes, run.published) == ([clients] * 8, [*range(9)])
 
 
 @KINDS
 @pytest.mark.parametrize("clients", [3, 6, 12])
 def test_the_first_round_is_that_of_fedavg(clients, has_sites):
     examples = [10 + 3 * number for number in range(clients)]
-    run = Run([1.0] * clients, has_sites, examples, versions=clients // 3)
+    run = Run([1.0] * clients, has_sites, examples, versions=1)
     assert run.weights == pytest.approx(0.2 * np.average(run.optima, 0, examples))
 
 
@@ -156,8 +156,56 @@ def test_no_client_goes_on_alone_while_others_train(seconds, examples):
     assert run.trainings[0] <= run.trainings.total() / 2
 
 
-def test_three_sites_wait_for_the_slowest():
-    assert set(Run([1, 1, 10], has_sites=True).sizes) == {3}
+@KINDS
+def test_a_large_client_falls_only_three_rounds_behind(has_sites):
+    run = Run([1, 1, 10], has_sites)
+    assert run.trainings[2] in range(7, 11)
+
+
+@KINDS
+def test_without_a_memory_all_clients_train_equally_often(has_sites):
+    run = Run([1.0] * 7 + [3.0, 30.0], has_sites, versions=10, max_cache_mb=1e-6)
+    assert set(run.sizes) == {9}
+
+
+@pytest.mark.parametrize("keys", [{}, {"quorum": 3}], ids=str)
+def test_slow_clients_get_as_many_turns_as_fast_ones(keys):
+    tables = {"participation": {"concurrency": 5}}
+    run = Run([1.0] * 16 + [4.0] * 4, versions=100, tables=tables, **keys)
+    assert max(run.trainings.values()) - min(run.trainings.values()) <= 3
+
+
+@pytest.mark.parametrize(
+    ("transfer_s", "tables", "has_spares"),
+    [(1.0, {}, True), (0.01, {}, False), (1.0, {"aggregation": {"max_staleness": 0}}, False)],
+)
+def test_on_slow_links_no_worker_rests_at_the_end_of_a_round(transfer_s, tables, has_spares):
+    experiment = Experiment.model_validate({"task": {"clients": 12}} | tables)
+    coordinator = Coordinator(experiment, make_strategy(experiment), RUN, ResumeState())
+    coordinator.start(0.0, {KEY: np.zeros(20)})
+    left, sizes = [], []
+    for second in range(1, 49):
+        for name in "abc":
+            coordinator.workers.hear(name, 1, second, None, 0)
+        turn, _ = next(iter(coordinator.turns.open.values()))
+        update = ClientUpdate(
+            run=RUN,
+            update_id=turn.assignment_id,
+            client=turn.client,
+            turn=turn.turn,
+            base_version=coordinator.version,
+            worker="a",
+            sends="delta",
+            examples=10,
+            train_s=3.0,
+            upload_s=transfer_s,
+            tensors={KEY: np.ones(20)},
+        )
+        if any(isinstance(one, MakeVersion) for one in coordinator.on_update(update, None, second)):
+            sizes.append(len({one.client for one in coordinator.buffer.closed}))
+        left.append(len(coordinator.turns.open))
+    assert (min(left) > 3) == has_spares
+    assert sizes == [12] * 4
 
 
 def test_the_end_of_a_round_keeps_the_minimum_of_updates():
@@ -191,13 +239,6 @@ def test_a_set_deadline_holds_also_for_the_half_of_the_examples(has_sites):
     assert max(later - at for at, later in pairwise(run.made_at)) <= 5 + 1.1
 
 
-@pytest.mark.parametrize(
-    "keys", [{"max_staleness": 2}, {"trigger": "clients"}, {"formula": 4}, {"strategy": "paced"}]
-)
-def test_with_some_keys_every_version_is_published(keys):
-    assert Run([1.0] * 10, **keys).published == [*range(31)]
-
-
 @pytest.mark.parametrize("seed", range(60))
 def test_a_random_run_ends_and_keeps_a_set_quorum(seed):
     rng = random.Random(seed)
@@ -212,5 +253,5 @@ def test_a_random_run_ends_and_keeps_a_set_quorum(seed):
     run = Run([min(one, 1000) for one in seconds], has_sites, examples, 12, gone, **keys)
     assert (run.status, run.published[-1]) == ("finished", 12)
     assert run.published == sorted(run.published)
-    if keys and keys["quorum"] > 1:  # a first update waits for a second one
-        assert set(run.sizes) == {keys["quorum"]}
+    if keys:  # a version is larger only if it has waited for clients that are far behind
+        assert min(run.sizes) == keys["quorum"]

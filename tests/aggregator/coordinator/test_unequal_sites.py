@@ -23,8 +23,17 @@ def sites(folder, names, **tables):
 
 
 def train(run, names, times=1, **how):
-    for name in names * times:
-        run.train(name, **how)
+    for _ in range(times):
+        for name in names:
+            run.train(name, **how)
+
+
+def rounds(run, names, times=1, **how):
+    """These sites need a second for each training."""
+    for _ in range(times):
+        run.wait(1)
+        train(run, names, **how)
+        run.wait(0.5)
 
 
 def ended(run):
@@ -87,7 +96,8 @@ def test_one_very_short_first_update_shuts_nobody_out(tmp_path, order):
         for site in order:
             run.train(site, factor=1e-6 if site == "x" else 100, base=base)
         run.wait(10)
-    assert {update.client for update in run.coordinator.buffer.closed} == set(order)
+    buffer = run.coordinator.buffer
+    assert {update.client for update in [*buffer.closed, *buffer.records]} == set(order)
 
 
 def test_a_run_that_rejects_most_sites_ends_and_names_the_rollback(tmp_path):
@@ -118,8 +128,8 @@ def test_a_run_whose_updates_change_nothing_says_so(tmp_path):
 
 
 def test_the_deadline_waits_for_a_site_at_work_but_not_for_one_that_is_gone(tmp_path):
-    run = sites(tmp_path, "abc")
-    train(run, "ab")
+    run = sites(tmp_path, "ac")
+    train(run, "a")
     for _ in range(60):
         run.tell("c", "training")
         run.wait(20)
@@ -131,21 +141,26 @@ def test_the_deadline_waits_for_a_site_at_work_but_not_for_one_that_is_gone(tmp_
 @pytest.mark.parametrize(
     ("examples", "versions", "headers", "waits"),
     [
-        (100, 100, {}, True),
+        (12, 100, {}, True),
         (None, 100, {}, True),
         (5, 100, {}, False),
-        (100, 10_000, {}, False),
-        (100, 10_000, {RATIONED: 1}, True),
+        (12, 10_000, {}, False),
+        (12, 10_000, {RATIONED: 1}, True),
     ],
 )
 def test_fast_sites_rest_only_if_a_budget_binds(tmp_path, examples, versions, headers, waits):
     run = sites(tmp_path, "abcd", experiment={"versions": versions})
     if examples:
+        train(run, "ab")
         run.train("d", examples=examples)
+        run.train("c")
     run.tell("d", "training")
-    train(run, "abc", 10, **headers)
+    before = run.coordinator.version
+    for _ in range(8):
+        if not run.coordinator.buffer.size:
+            rounds(run, "abc", **headers)
     reached = run.coordinator.version
-    assert reached == (4 if waits else 10)
+    assert reached - before == (3 if waits else 8)
     run.tell("d", "left")
     run.wait(10)
     assert not waits or run.coordinator.version == reached + 1
@@ -159,7 +174,7 @@ def test_a_site_that_withdraws_is_forgotten_until_it_answers_again(tmp_path, res
         return "".join(site for site in "abcd" if entries[entry_of(site)].tensors)
 
     run = sites(tmp_path, "abcd")
-    train(run, "dababc")
+    train(run, "dabc")
     run.tell("d", "unable", "the disk is full")
     train(run, "abc", 10)
     assert remembered() == "abcd"
@@ -169,7 +184,7 @@ def test_a_site_that_withdraws_is_forgotten_until_it_answers_again(tmp_path, res
         run.start()
     train(run, "abc")
     assert remembered() == "abc"
-    train(run, "dab")
+    rounds(run, "dabc")
     assert remembered() == "abcd"
     assert rejected(run) == []
 

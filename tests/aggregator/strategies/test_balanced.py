@@ -1,13 +1,11 @@
 """The default strategy, on least-squares problems whose optimum is known."""
 
 import heapq
-from dataclasses import replace
 from types import SimpleNamespace
 
 import numpy as np
 import pytest
 
-from fluffle.aggregator.ledger.resume_settings import difference_of, with_original_defaults
 from fluffle.aggregator.ledger.view import open_ledger
 from fluffle.aggregator.strategies.arithmetic.state_operations import entry_of
 from fluffle.aggregator.strategies.base import model_of
@@ -15,6 +13,7 @@ from fluffle.aggregator.strategies.methods.balanced.cache_entries import SAMPLE_
 from fluffle.aggregator.strategies.methods.balanced.strategy import (
     MAX_CLIENTS,
     Balanced,
+    has_delta_cache,
     memory_note,
     without_sites,
 )
@@ -31,7 +30,8 @@ FEATURES = 5
 
 
 def balanced(clients, max_cache_bytes=MB):
-    return Balanced(clients, clients, max_cache_bytes, Paced(clients, quorum=3))
+    """With 0 clients, it remembers nothing."""
+    return Balanced(clients, max_cache_bytes, is_split=True)
 
 
 def update(client, delta, examples=10):
@@ -135,9 +135,8 @@ def test_the_step_is_stable_on_a_quadratic_with_equal_delays(clients, part):
 @pytest.mark.parametrize("part", [0.3, 1.2])
 def test_the_step_is_stable_if_clients_wait_for_their_turns(clients, part):
     rng = np.random.default_rng(0)
-    optima = rng.normal(0, 100, (clients, FEATURES))
-    optima += 1 - optima.mean(0)
-    strategy = Balanced(clients, 15, MB, Paced(15, 3))
+    optima = rng.normal(1000, 10, (clients, FEATURES))
+    strategy = balanced(0)
     state = strategy.init({KEY: np.zeros(FEATURES)})
     versions = [weights(state)]
     for version in range(300):
@@ -146,7 +145,7 @@ def test_the_step_is_stable_if_clients_wait_for_their_turns(clients, part):
         sent = [update(str(c), part * (optima[c] - versions[-1 - staleness])) for c in chosen]
         state = step(strategy, state, *sent, staleness=staleness)
         versions.append(weights(state))
-    errors = distance(np.array(versions), 1)
+    errors = distance(np.array(versions), optima.mean(0))
     assert errors[-20:].max() < 0.05 * errors.max()
 
 
@@ -185,8 +184,7 @@ def path_in_rounds(strategy, sites, rounds, features):
     versions = [weights(state)]
     for _ in range(rounds):
         sent = [update(site.name, site.delta(versions[-1])) for site in sites]
-        for staleness, first in enumerate(range(0, len(sent), 3)):
-            state = step(strategy, state, *sent[first : first + 3], staleness=staleness)
+        state = step(strategy, state, *sent)
         versions.append(weights(state))
     return np.array(versions)
 
@@ -224,26 +222,17 @@ def errors_with(compression, part, rounds=30, features=400, **aggregation):
 
 
 @pytest.mark.parametrize("compression", [TOP, RANDOM, ONE_BIT], ids=lambda step: step["kind"])
-@pytest.mark.parametrize("keys", [{}, {"formula": 4}], ids=str)
+@pytest.mark.parametrize("keys", [{}, {"quorum": 3}], ids=str)
 def test_with_compression_the_model_gets_as_far_as_in_rounds(compression, keys):
     ours, theirs = errors_with(compression, part=0.02, **keys)
     assert 1 - ours > 0.95 * (1 - theirs)
 
 
 @pytest.mark.parametrize("compression", [TOP | {"share": 0.5}, RANDOM], ids=["top", "random"])
-@pytest.mark.parametrize("keys", [{}, {"trigger": "clients"}, {"formula": 4}], ids=str)
+@pytest.mark.parametrize("keys", [{}, {"quorum": 3}], ids=str)
 def test_with_compression_long_trainings_do_not_make_the_model_swing(compression, keys):
     ours, theirs = errors_with(compression, part=0.8, **keys)
     assert ours < 2 * theirs
-
-
-def test_a_compressed_run_keeps_the_formula_with_which_it_began():
-    assert compressing(TOP).aggregation.formula == 5
-    for formula in (1, 2, 3, 4, 5):
-        stored = Experiment.stored(compressing(TOP, formula=formula).model_dump_json())
-        continued = with_original_defaults(compressing(TOP), stored)
-        assert continued.aggregation.formula == formula
-        assert difference_of(stored, continued) is None
 
 
 @pytest.mark.parametrize(("examples", "is_remembered"), [(1000, True), (10, False)])
@@ -254,14 +243,42 @@ def test_a_first_delta_may_be_as_much_longer_as_its_client_is_larger(examples, i
     assert bool(last_deltas(state)[entry_of("large")].tensors) == is_remembered
 
 
-def test_if_all_clients_answer_for_each_version_the_steps_are_those_of_fedavg():
-    strategy = replace(balanced(2), formula=2)
+@pytest.mark.parametrize("remembered", [0, 2])
+@pytest.mark.parametrize("rate", [1.0, 0.5])
+def test_steps_that_turn_back_are_those_of_fedavg(remembered, rate):
+    strategy = Balanced(remembered, rate=rate)
     state = strategy.init({KEY: np.zeros(1)})
     expected = 0.0
-    for first, second in [(1, 5), (-2, 3), (4, -400), (1, 1), (-3, -1), (2, 2)]:
+    for first, second in [(1, 5), (-2, 3), (4, -7), (-1, -1), (3, -1), (-2, -2)]:
         state = step(strategy, state, update("a", first, 30), update("b", second, 10))
-        expected += 0.75 * first + 0.25 * second
+        expected += rate * (0.75 * first + 0.25 * second)
         assert weights(state) == pytest.approx([expected])
+
+
+@pytest.mark.parametrize("remembered", [0, 12])
+def test_a_quorum_changes_no_model_with_which_a_round_ends(remembered):
+    sites = [Site(number, 20 + 5 * number, 1) for number in range(12)]
+    whole, split = Balanced(remembered), Balanced(remembered, is_split=True)
+    states = [strategy.init({KEY: np.zeros(FEATURES)}) for strategy in (whole, split)]
+    for _ in range(8):
+        sent = [update(site.name, site.delta(weights(states[0])), len(site.y)) for site in sites]
+        states[0] = step(whole, states[0], *sent)
+        for number in range(4):
+            states[1] = step(split, states[1], *sent[number::4], staleness=number)
+        assert weights(states[1]) == pytest.approx(weights(states[0]))
+
+
+def test_equal_deltas_get_momentum_but_noise_hardly_any():
+    rng = np.random.default_rng(0)
+    strategy = Balanced(0)
+    ends = []
+    for draw in (np.ones, lambda size: rng.normal(size=size)):
+        state = strategy.init({KEY: np.zeros(1000)})
+        for _ in range(100):
+            state = step(strategy, state, update("a", draw(1000)))
+        ends.append(np.sqrt(np.mean(weights(state) ** 2)))
+    assert 5 * 100 < ends[0] < 10 * 100
+    assert ends[1] < 1.5 * 100**0.5
 
 
 def test_two_updates_of_a_client_in_one_buffer_count_as_their_mean():
@@ -271,12 +288,11 @@ def test_two_updates_of_a_client_in_one_buffer_count_as_their_mean():
     assert weights(state) == pytest.approx([3])
 
 
-@pytest.mark.parametrize(("formula", "without_answer"), [(4, -1), (5, 0)])
-def test_a_site_that_has_left_pulls_in_no_further_version(formula, without_answer):
-    strategy = replace(balanced(2), formula=formula)
+def test_a_site_that_has_left_pulls_in_no_further_version():
+    strategy = balanced(2)
     state = step(strategy, strategy.init({KEY: np.zeros(1)}), update("a", -1), update("b", 1))
     buffered = strategy.accept(dict(state), update("b", 1), 0)
-    assert weights(strategy.step(without_sites(buffered, ["b"]))) == pytest.approx([without_answer])
+    assert weights(strategy.step(without_sites(buffered, ["b"]))) == pytest.approx([0])
     assert weights(strategy.step(without_sites(buffered, ["a", "b"]))) == pytest.approx([0])
     following = step(strategy, without_sites(state, ["b"]), update("a", -1))
     assert weights(following) == pytest.approx([-1])
@@ -291,22 +307,20 @@ def test_sites_that_join_do_not_exceed_the_limit_of_memory():
 
 
 @pytest.mark.parametrize(
-    ("clients", "training", "values", "why"),
+    ("tables", "remembers"),
     [
-        (MAX_CLIENTS + 1, MAX_CLIENTS, 1, "more than 500 clients"),
-        (100, 10, 1, "fewer than 1 of 4 clients"),
-        (10, 10, 2_000_000, "max_cache_mb is 100"),
+        ({}, True),
+        ({"task": {"clients": MAX_CLIENTS + 1}}, False),
+        ({"participation": {"concurrency": 9}}, False),
+        ({"aggregation": {"max_cache_mb": 0.01}}, False),
     ],
+    ids=str,
 )
-def test_a_run_that_cannot_remember_has_the_formula_of_paced(clients, training, values, why):
-    paced = Paced(training, 3)
-    strategy = Balanced(clients, training, 100 * MB, paced)
-    model = {KEY: np.zeros(values)}
-    assert why in memory_note(strategy, strategy.init(model))
-    one = update("a", np.ones(values))
-    ours, theirs = (step(s, s.init(model), one) for s in (strategy, paced))
-    assert ours.keys() == theirs.keys()
-    assert np.array_equal(weights(ours), weights(theirs))
+def test_only_a_lack_of_room_for_the_last_updates_gets_a_line(tables, remembers):
+    strategy = make_strategy(Experiment.model_validate(tables))
+    state = strategy.init({KEY: np.zeros(1)})
+    assert has_delta_cache(state) == remembers
+    assert bool(memory_note(strategy, state)) == ("aggregation" in tables)
 
 
 def with_mean(client, mean, examples, delta=0):
@@ -324,9 +338,8 @@ def test_statistics_are_averaged_by_examples_also_with_clients_outside_the_buffe
 
 
 @pytest.mark.parametrize("is_in_buffer", [False, True], ids=["remembered", "very stale"])
-@pytest.mark.parametrize(("fades", "mean"), [(False, 55), (True, 10)])
-def test_statistics_of_long_gone_weights_do_not_count(is_in_buffer, fades, mean):
-    strategy = Balanced(2, 2, MB, Paced(2, 3), fades=fades)
+def test_statistics_of_long_gone_weights_do_not_count(is_in_buffer):
+    strategy = balanced(2)
     state = strategy.init({KEY: np.zeros(1), "non_trainable/0": np.zeros(1, np.float32)})
     old, new = with_mean("slow", 100, 10, delta=1), with_mean("fast", 10, 10, delta=1)
     state = step(strategy, state, new) if is_in_buffer else step(strategy, state, old, new)
@@ -334,7 +347,7 @@ def test_statistics_of_long_gone_weights_do_not_count(is_in_buffer, fades, mean)
         state = step(strategy, state, new)
     if is_in_buffer:
         state = step(strategy, strategy.accept(dict(state), old, 41), new)
-    assert model_of(state)["non_trainable/0"] == pytest.approx([mean], abs=0.01)
+    assert model_of(state)["non_trainable/0"] == pytest.approx([10], abs=0.01)
 
 
 def test_statistics_stay_if_all_belong_to_other_weights():

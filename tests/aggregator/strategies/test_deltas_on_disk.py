@@ -48,7 +48,7 @@ def strategy_of(clients, disk=ROOMY, **keys):
 
 def note_of(strategy):
     state = {"model/trainable/0": HUGE["trainable/0"]}
-    if strategy.obstacle(HUGE) is None:
+    if strategy.space.obstacle(HUGE) is None:
         state[balanced.LIMITS] = np.zeros(2)
     return memory_note(strategy, state)
 
@@ -85,7 +85,7 @@ def low_default(monkeypatch):
 @pytest.mark.parametrize("clients", [2, 8, FEW_CLIENTS])
 def test_a_few_dozen_clients_are_remembered_with_any_model(clients):
     strategy = strategy_of(clients)
-    assert strategy.obstacle(HUGE) is None
+    assert strategy.space.obstacle(HUGE) is None
     assert strategy.space.capacity(HUGE) == FEW_CLIENTS
 
 
@@ -93,28 +93,28 @@ def test_a_few_dozen_clients_are_remembered_with_any_model(clients):
     ("strategy", "cause"),
     [
         (strategy_of(FEW_CLIENTS + 1), "is 1000 for more than 48 clients"),
-        (strategy_of(8, max_cache_mb=1000.0), "need 2 GB, but aggregation.max_cache_mb is 1000."),
+        (strategy_of(8, max_cache_mb=1000.0), "need 2 GB, but aggregation.max_cache_mb is 1000"),
         (strategy_of(8, Disk(Path(), 1000 * GB, is_replicated=True)), "1000 with --replicate"),
     ],
 )
 def test_the_limit_holds_for_others(strategy, cause):
-    assert "paced" in note_of(strategy)
+    assert "Rounds wait" in note_of(strategy)
     assert cause in note_of(strategy)
 
 
 def test_a_small_disk_is_named_with_the_amounts_and_the_key():
     disk = Disk(Path("runs/first"), 8 * GB, other_models=20)
     note = note_of(strategy_of(8, disk))
-    for part in ("paced", "9 GB", "8 GB are free in runs/first", "max_cache_mb = 2001"):
+    for part in ("Rounds wait", "9 GB", "8 GB are free in runs/first", "max_cache_mb = 2001"):
         assert part in note
     # The key that the line names has the last word
     note = note_of(strategy_of(8, disk, max_cache_mb=2001.0))
-    for part in ("remembers each", "9 GB", "8 GB are free", "max_cache_mb"):
+    for part in ("may become full", "9 GB", "8 GB are free", "max_cache_mb"):
         assert part in note
-    assert "room for 5 clients" in note_of(strategy_of(2, disk))
+    assert "room for the last updates of 5 clients" in note_of(strategy_of(2, disk))
 
 
-def test_a_run_on_a_small_disk_goes_on_with_paced(tmp_path, low_default, monkeypatch, caplog):
+def test_a_run_on_a_small_disk_goes_on_without_memory(tmp_path, low_default, monkeypatch, caplog):
     caplog.set_level(logging.INFO)
     usage = shutil.disk_usage(tmp_path)._replace(free=100_000)
     with monkeypatch.context() as small:
@@ -188,7 +188,7 @@ def test_results_have_the_same_bytes_as_in_memory(tmp_path, monkeypatch):
 
 def test_a_simulation_has_the_same_bytes_however_often_it_stops(tmp_path, monkeypatch):
     (tmp_path / "walk.py").write_text(TASK)
-    given = experiment(aggregation={"strategy": None})
+    given = experiment(aggregation={"strategy": None}, participation={"concurrency": None})
     assert start(given, tmp_path / "memory").run() == "finished"
     monkeypatch.setattr(mapped_tensors, "LARGE_BYTES", 1)
     open_deltas = []

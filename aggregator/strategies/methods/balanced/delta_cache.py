@@ -129,7 +129,7 @@ class LastDeltas:
         return [last for last in self._counting.values() if last.facts.round == self._number]
 
     def _age(self, last: LastDelta) -> float:
-        return self._number - last.facts.round + last.facts.lag
+        return self._number - last.facts.round + last.facts.lag // 1
 
     def _turnout(self) -> float:
         """Returns the share of the examples, or else of the clients, that has answered."""

@@ -47,7 +47,7 @@ TURN = 4.0
 #: A usual round is a mean over about so many.
 USUAL_ROUNDS = 4
 #: L is this quantile, because half of the deltas are often late without harm.
-LAG_QUANTILE = 0.25
+LAG_QUANTILE = 0.4
 
 _NUMBERS = "server/round/numbers"
 #: Samples of y', y and D.
@@ -171,9 +171,9 @@ class Round:
         return self.trajectory.point_at(staleness)
 
     def lag_of(self, staleness: float) -> float:
-        """Returns how many rounds an update is late."""
+        """Returns how many rounds an update is late, also a part of one."""
         base = float(self.trajectory.versions[-1]) - staleness
-        return max(0.0, self.numbers.start - base) // self.numbers.last_versions
+        return max(0.0, self.numbers.start - base) / self.numbers.last_versions
 
     def following(self, state: State, mean: Mean, rate: float, numbers: Numbers) -> State:
         """Returns the state of the next version. numbers: those of the round with this buffer."""
