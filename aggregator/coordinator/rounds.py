@@ -145,8 +145,8 @@ class Rounds:
                 least = run.experiment.in_flight  # after a restart, the others get new turns first
             if len(held.clients) < least or held.updates < run.experiment.min_updates:
                 return Round(has_quorum=False)
-        elif not (is_triggered and self._stragglers.looks_at(run.version)):
-            return Round(is_triggered)
+        elif not (self._judged or (is_triggered and self._stragglers.looks_at(run.version))):
+            return Round(is_triggered)  # a user's trigger need not fire again after a wait
         roster = run.turns.roster
         at_work = sum(len(roster.among(state)) for state in ("asked", "working", "new"))
         if self._judged is not None:

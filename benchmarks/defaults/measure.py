@@ -59,7 +59,7 @@ class Case:
         return self.run("rounds", seed, **keys)
 
     def by_default(self, seed: int, seconds: float) -> fl.Run:
-        versions = self.most_work * self.rounds * self.cohort // max(3, self.cohort // 5)
+        versions = self.most_work * self.rounds
         keys = {"versions": versions, "max_minutes": seconds / 60, "concurrency": self.at_once}
         return self.run("default", seed, every_updates=2 * self.cohort, **keys)
 

@@ -268,6 +268,25 @@ def test_a_quorum_changes_no_model_with_which_a_round_ends(remembered):
         assert weights(states[1]) == pytest.approx(weights(states[0]))
 
 
+@pytest.mark.parametrize("remembered", [0, 10])
+def test_a_small_quorum_on_two_slots_does_not_make_the_model_swing(remembered):
+    """The clients train one after the other, each from about the newest version."""
+    sites = [Site(number, 50, 1) for number in range(10)]
+    strategy = balanced(remembered)
+    state = strategy.init({KEY: np.zeros(FEATURES)})
+    versions = [weights(state)]
+    for turn in range(600):
+        site, base = sites[turn % 10], max(0, turn - 2) // 3
+        sent = update(site.name, site.delta(versions[base]))
+        state = strategy.accept(state, sent, len(versions) - 1 - base)
+        if turn % 3 == 2:
+            state = strategy.step(state)
+            versions.append(weights(state))
+    alone = np.mean([distance(optimum([site]), optimum(sites)) for site in sites])
+    errors = distance(np.array(versions[-50:]), optimum(sites))
+    assert errors.max() < (0.01 if remembered else 0.3) * alone
+
+
 def test_equal_deltas_get_momentum_but_noise_hardly_any():
     rng = np.random.default_rng(0)
     strategy = Balanced(0)

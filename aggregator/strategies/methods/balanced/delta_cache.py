@@ -10,7 +10,8 @@ has moved away from this client. If the model stands still, all a_i are 1, so th
 FedAvg ends, however rarely a client answers.
 
 t rises to 1 as a round reaches the usual *turnout*, and at least a half. So a few clients make only
-a short step. Absent clients lower the momentum, because the model would otherwise forget them
+a short step. They also get little momentum: the others' old deltas keep their direction, however
+far the model goes. Absent clients lower it too, because the model would otherwise forget them
 sooner.
 
 A delta stays until its client answers again or leaves the run. A delta that is ``UNUSUAL`` times as
@@ -101,10 +102,11 @@ class LastDeltas:
         terms = [(factor, last.tensors) for factor, last in factors]
         shares = self._value_shares()
         _, heaviest = max(shares, key=lambda pair: pair[0])
+        news = min(1.0, numbers.turnout / LEAST_DIVISOR)
         mean = Mean(
             lambda key, part: _sum(terms, key, part),
             step,
-            trust=weight * self._presence(),
+            trust=weight * self._presence() * news * news,
             value=lambda key, part: _sum(shares, key, part),
             exact=heaviest.__getitem__,
         )
