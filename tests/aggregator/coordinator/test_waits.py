@@ -159,10 +159,8 @@ def test_a_site_that_makes_progress_is_awaited_for_hours_after_trainings_of_seco
 
 @MODES
 @pytest.mark.parametrize("has_begun", [False, True])
-def test_a_large_site_that_dies_is_not_awaited_as_long_as_its_trainings_take(
-    tmp_path, mode, has_begun
-):
-    run = only_c_is_missing(tmp_path, earlier_s=HOUR, examples=120, mode=mode)
+def test_a_site_that_dies_is_not_awaited_as_long_as_its_trainings_take(tmp_path, mode, has_begun):
+    run = only_c_is_missing(tmp_path, earlier_s=HOUR, mode=mode)
     if has_begun:
         run.report("c", 0)
     assert seconds_until_version(run, lambda _: None, 100) == (50 if has_begun else 25)
