@@ -4,7 +4,7 @@ Twelve sites get ten rows each hour, whose slopes turn once in the year. One sit
 for two days of each month. In the first half of the time, the aggregator is killed every ten days.
 In the second half, it stays, so that a leak of memory would show.
 
-    python -m benchmarks.endless.year [DAYS]
+    PYTHONPATH=. python benchmarks/endless/year.py [DAYS]
 """
 
 from __future__ import annotations
