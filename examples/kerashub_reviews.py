@@ -27,7 +27,7 @@ Reviews = fl.keras_task(model, train=reviews(1, 400), test=reviews(2, 100))
 
 if __name__ == "__main__":
     run = fl.run(
-        task=Reviews, clients=10, versions=5, optimizer="adam", learning_rate=0.003,
+        task=Reviews, clients=10, versions=15, optimizer="adam", learning_rate=0.003,
         weights={"send": ["*lora*", "pooled_dense/*", "logits/*"]}, clock="virtual",
     )  # fmt: skip
     print(run.model.predict(["A great play.", "A boring speech."]))
