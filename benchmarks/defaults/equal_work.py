@@ -108,15 +108,15 @@ PLAIN = [
 
 
 def plain_accuracy(folder: Path, task: str, clients: int, rounds: int, keys: dict) -> float:
-    """Returns the last accuracy, in percent. A round is as much work as five versions."""
-    keys = {"task": task, "clients": clients, "versions": 5 * rounds, "every_updates": 1000} | keys
+    """Returns the last accuracy, in percent."""
+    keys = {"task": task, "clients": clients, "versions": rounds, "every_updates": 1000} | keys
     return 100 * fl.run(out=folder, clock="virtual", progress=False, **keys).accuracy
 
 
 def plain() -> None:
     print("| task | clients | rounds | default |")
     for task, clients, rounds, keys in PLAIN:
-        in_rounds = keys | {"strategy": "fedavg", "mode": "cohort", "versions": rounds}
+        in_rounds = keys | {"strategy": "fedavg", "mode": "cohort"}
         theirs = plain_accuracy(RUNS / f"plain-rounds-{clients}", task, clients, rounds, in_rounds)
         ours = plain_accuracy(RUNS / f"plain-{clients}", task, clients, rounds, keys)
         print(f"| {task} | {clients} | {theirs:.1f} | {ours:.1f} |", flush=True)
@@ -144,7 +144,7 @@ def sites() -> None:
     count = 12
     folder = RUNS / "regression-sites"
     if not folder.exists():
-        federate(REGRESSION, count, folder, f"versions = {ROUNDS * count // 3}")
+        federate(REGRESSION, count, folder, f"versions = {ROUNDS}")
     run = fl.load(folder)
     print("| sites | updates | rounds | default |")
     rounds = result(Case(REGRESSION, count).rounds())

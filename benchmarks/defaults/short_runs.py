@@ -10,7 +10,6 @@ from __future__ import annotations
 import math
 import sys
 from dataclasses import dataclass
-from functools import cache
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -56,7 +55,7 @@ class SmallTask(fl.ArrayTask):
         self.first = self._first_weights(features, outputs, rng)
         if kind == "fine-tuning":
             self._draw_data(truth + 0.3 * rng.normal(size=truth.shape) / features**0.5, rng)
-            *_, self.first = self.fedavg(max(3, 30 // self.passes), rng)
+            *_, self.first = self.fedavg(max(3, 30 // self.passes) * [range(self.size[0])], rng)
         self._draw_data(truth, rng)
 
     def _first_weights(self, features, outputs, rng):
@@ -143,12 +142,11 @@ class SmallTask(fl.ArrayTask):
             return {"loss": float(-np.log((outputs * self.y).sum(-1) + 1e-9).mean())}
         return {"loss": float(np.mean((outputs - self.y) ** 2))}
 
-    def fedavg(self, rounds, rng, cohort=None):
-        """Yields the weights after each round. cohort: its number of clients; default: all."""
-        weights, clients = self.first, self.size[0]
-        for _ in range(rounds):
-            chosen = rng.permutation(clients)[:cohort] if cohort else range(clients)
-            trained = [self.train(weights, client, rng, None)[0] for client in chosen]
+    def fedavg(self, cohorts, rng):
+        """Yields the weights after each round."""
+        weights = self.first
+        for cohort in cohorts:
+            trained = [self.train(weights, client, rng, None)[0] for client in cohort]
             weights = {name: np.mean([one[name] for one in trained], 0) for name in weights}
             yield weights
 
@@ -161,17 +159,15 @@ class Comparison:
     def draw(cls, seed: int) -> Comparison:
         return cls(SmallTask(1, fl.Experiment().partition, seed))
 
-    @cache  # noqa: B019 (a comparison lives as long as the program)
-    def losses(self, cohort: int | None) -> np.ndarray:
+    def losses(self, cohorts) -> np.ndarray:
         """Returns FedAvg's loss after each round."""
         task = self.task
-        generators = [np.random.default_rng([task.seed, n]) for n in range(REPEATS)]
-        runs = [task.fedavg(ROUNDS + 1, rng, cohort) for rng in generators]
+        runs = [task.fedavg(cohorts, np.random.default_rng([task.seed, n])) for n in range(REPEATS)]
         return np.max([[task.evaluate(weights)["loss"] for weights in run] for run in runs], 0)
 
     def ratios(self, **keys) -> dict[float, float]:
         """Returns each version's loss as a part of FedAvg's, by its work in rounds, from 2 on. A
-        concurrency is a share of the clients.
+        concurrency is a share of the clients, and FedAvg then has the same clients in each round.
         """
         clients = self.task.size[0]
         keys |= {"quorum": min(keys["quorum"], clients)} if "quorum" in keys else {}
@@ -179,12 +175,15 @@ class Comparison:
             keys["concurrency"] = math.ceil(keys["concurrency"] * clients)
         cohort = keys.get("concurrency", clients)
         versions = ROUNDS * cohort // keys.get("quorum", cohort)
-        losses = self.losses(keys.get("concurrency"))
         keys |= {"clients": clients, "versions": versions, "keep_versions": versions}
         keys |= {"seed": self.task.seed, "every_updates": 0}
         with TemporaryDirectory() as folder:
             run = fl.run(task=SmallTask, out=Path(folder, "run"), progress=False, **keys)
-            found = {}
+            cohorts = (ROUNDS + 1) * [range(clients)]
+            if "concurrency" in keys:
+                trained = run.updates[run.updates["version"] > 0].groupby("version")["client"]
+                cohorts = [list(names) for _, names in trained]
+            losses, found = self.losses(cohorts), {}
             for version, updates in run.history["updates_total"].items():
                 if 2 <= (work := updates / cohort) <= ROUNDS:
                     arrays = run.weights(version).items()

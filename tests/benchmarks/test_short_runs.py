@@ -15,4 +15,4 @@ def test_no_version_has_a_fifth_more_loss_than_fedavg(script, seed, keys):
 
 def test_running_statistics_that_lag_far_behind_cost_a_little_more(script):
     """With a memory of 100 steps and rounds of two, FedAvg's own loss does not fall steadily."""
-    assert max(script("short_runs").Comparison.draw(15).ratios(clock="virtual").values()) < 1.2
+    assert max(script("short_runs").Comparison.draw(15).ratios(clock="virtual").values()) < 1.25

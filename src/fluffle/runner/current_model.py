@@ -100,9 +100,8 @@ def _version_in_use(folder: Path) -> int | None:
     """Returns None for version 0, and if the version's weights were deleted."""
     with open_ledger(folder) as ledger:
         version = median_low(ledger.versions_in_use() or [0])
-        files = ledger.query("SELECT file FROM versions WHERE version = ?", version)
-        is_there = any((ledger.store.folder / file).exists() for (file,) in files)
-        return version if version and is_there else None
+        is_there = version and (ledger.store.folder / ledger.file_of(version)).exists()
+        return version if is_there else None
 
 
 def _drop_groups(file: Path) -> None:

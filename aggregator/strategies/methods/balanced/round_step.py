@@ -30,16 +30,22 @@ from typing import NamedTuple, Self
 import numpy as np
 
 from fluffle.aggregator.strategies.arithmetic.server_optimizers import Slots
-from fluffle.aggregator.strategies.arithmetic.state_operations import server_step, with_model
+from fluffle.aggregator.strategies.arithmetic.state_operations import (
+    is_non_trainable,
+    server_step,
+    with_model,
+)
 from fluffle.aggregator.strategies.arithmetic.summation import Sum
 from fluffle.aggregator.strategies.arithmetic.trajectory import Trajectory, dot, sample
 from fluffle.aggregator.strategies.base import State, model_of
 from fluffle.schemas import Tensors
-from fluffle.schemas.tensors import Array
+from fluffle.schemas.tensors import RECEIVED, Array, is_float
 
 #: The limit of beta in the first rounds, and at last in all others.
 MOST_MOMENTUM = (0.0, 0.1, 0.3, 0.55, 0.7, 0.8, 0.85, 0.9)
 FOLLOW_UP = 1.5
+#: Running statistics lag behind a fast model. With them, the limit rises only so much in a round.
+STATISTICS_RISE = 1 / 3
 #: The part of beta that remains if D is at a right angle to the last round's way, as noise is. It
 #: changes by ``TURN`` for each unit of the cosine.
 SIDEWAYS = 0.65
@@ -178,7 +184,7 @@ class Round:
     def following(self, state: State, mean: Mean, rate: float, numbers: Numbers) -> State:
         """Returns the state of the next version. numbers: those of the round with this buffer."""
         step = rate * mean.sample + mean.carried * self.step
-        beta, run = self._momentum(step)
+        beta, run = self._momentum(step, STATISTICS_RISE if _has_statistics(state) else 1.0)
         beta *= 0.0 if numbers.drops_momentum else mean.trust
         optimizer = _Nesterov(self.is_split, rate, beta, numbers.beta, self.is_new, mean.carried)
         state = server_step(state, optimizer, mean.delta, mean.value, exact=mean.exact)
@@ -186,7 +192,7 @@ class Round:
         state[_SAMPLES] = np.array([self.last_start, self.start, step])
         return state | self.trajectory.continued_to(model_of(state)).state
 
-    def _momentum(self, step: Sum) -> tuple[float, float]:
+    def _momentum(self, step: Sum, rise: float) -> tuple[float, float]:
         """Returns beta, and for how many rounds the steps have not turned back."""
         numbers = self.numbers
         way = self.start - self.last_start
@@ -195,7 +201,7 @@ class Round:
         if not (0 < lengths < math.inf and numbers.last_length):
             return 0.0, 0.0
         goes_on = min(1.0, max(0.0, SIDEWAYS + TURN * dot(step, way) / lengths))
-        run = min(len(MOST_MOMENTUM) - 1, goes_on * (numbers.last_run + 1))
+        run = min(len(MOST_MOMENTUM) - 1, goes_on * (numbers.last_run + rise))
         most = MOST_MOMENTUM[round(run)]
         return goes_on * min(most, FOLLOW_UP * length / numbers.last_length), run
 
@@ -208,6 +214,11 @@ def weight_for(lags: Iterable[tuple[float, float]]) -> float:
         if (rest := rest - weight) <= 0:
             return 1 / (1 + 1.5 * lag)
     return 1.0
+
+
+def _has_statistics(state: State) -> bool:
+    values = ((key, a) for key, a in model_of(state).items() if is_non_trainable(key))
+    return any(is_float(array) and not key.startswith(RECEIVED) for key, array in values)
 
 
 def _usual(usual: float, turnout: float) -> float:
