@@ -6,8 +6,9 @@ This module does not import Keras.
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from fluffle.worker.type_aliases import LossOrMetric, Tensor, Variable
@@ -91,6 +92,12 @@ def metrics_of_output(model: keras.Model, place: int) -> list[keras.Metric]:
 def function_of(metric: keras.Metric) -> LossOrMetric | None:
     """Returns the function whose mean a metric computes, or None for other kinds of metrics."""
     return getattr(metric, "_fn", None)
+
+
+def wrapper_maker(metric: keras.metrics.MeanMetricWrapper) -> Callable[[], keras.Metric]:
+    """Returns what makes this metric anew. Its configuration has only the name of its function."""
+    kind: Callable[..., keras.Metric] = type(metric)
+    return partial(kind, metric._fn, metric.name, metric.dtype, **metric._fn_kwargs)
 
 
 def mask_of(outputs: Tensor) -> Tensor | None:

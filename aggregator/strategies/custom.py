@@ -267,10 +267,16 @@ class CustomStrategy:
     # ---- calls
 
     def _visible(self, arrays: Tensors) -> Tensors:
+        if given := non_trainable.given_in(arrays):
+            arrays = {key: array for key, array in arrays.items() if key not in given}
         return arrays if self._sees_all else non_trainable.without_hidden(arrays)
 
     def _completed(self, own: State, before: State) -> State:
-        return own if self._sees_all else non_trainable.restore_hidden(own, before)
+        if not self._sees_all:
+            return non_trainable.restore_hidden(own, before)
+        if non_trainable.given_in(before):  # in the model's order
+            return with_model(model_of(before)) | own
+        return own
 
     def _state(self, verb: str, given: State, *arguments: Any, now: float | None = None) -> State:
         """Returns the state that a method of the user's strategy returns."""

@@ -19,7 +19,7 @@ from fluffle.aggregator.strategies.arithmetic.state_operations import (
 from fluffle.aggregator.strategies.base import State, model_of
 from fluffle.base.logs import warn
 from fluffle.schemas import ClientUpdate, Tensors
-from fluffle.schemas.tensors import RECEIVED, Array, is_float, spec
+from fluffle.schemas.tensors import GIVEN, RECEIVED, Array, is_float, spec
 
 _log = logging.getLogger(__name__)
 
@@ -33,6 +33,13 @@ _TOO_LARGE = 1.5
 def _is_hidden(key: str) -> bool:
     name = key.removeprefix("model/")
     return key.startswith(_BUFFER) or (is_non_trainable(name) and not name.startswith(RECEIVED))
+
+
+def given_in(arrays: Mapping[str, Array]) -> Tensors:
+    """Returns the frozen and kept weights from ``--initial``. No update has them, and no user's
+    strategy sees them, so that it works the same with and without this option.
+    """
+    return {key: a for key, a in arrays.items() if key.removeprefix("model/").startswith(GIVEN)}
 
 
 def without_hidden(arrays: Mapping[str, Array]) -> Tensors:

@@ -14,8 +14,9 @@ from fluffle.worker.data.alignment import description_of
 from fluffle.worker.data.batched_sources import are_batches, batches_to_arrays
 from fluffle.worker.data.described_arrays import is_described, reduced_array
 from fluffle.worker.data.description import with_description
-from fluffle.worker.keras_internals import compiled_with, layers_of
+from fluffle.worker.keras_internals import compiled_with, layers_of, wrapper_maker
 from fluffle.worker.tasks.keras.clone import copy_model, custom_objects_scope, parts_of_model
+from fluffle.worker.tasks.keras.settings import Settings, apply_settings, settings_of
 from fluffle.worker.tasks.task import Task
 
 if TYPE_CHECKING:
@@ -23,8 +24,8 @@ if TYPE_CHECKING:
 
 
 @dataclass
-class _Compiled:
-    """Stands for the arguments with which a model was compiled."""
+class _Unsaved:
+    """Stands for a model's settings, and for the arguments with which it was compiled."""
 
     model: keras.Model
 
@@ -48,14 +49,18 @@ def reducer_for(task: Task) -> Callable[[Any], Any]:
         keras = sys.modules.get("keras")
         if keras is None:
             return NotImplemented
-        if isinstance(value, _Compiled):  # the model is pickled now, and a loss may hold its parts
+        if isinstance(value, _Unsaved):  # the model is pickled now, and a loss may hold its parts
             model = value.model
-            places.update({id(one): (model, i) for i, one in enumerate(parts_of_model(model))})
-            return dict, ({"optimizer": model.optimizer, **compiled_with(model)},)
+            parts = parts_of_model(model)
+            places.update({id(one): (model, i) for i, one in enumerate(parts)})
+            arguments = model.compiled and {"optimizer": model.optimizer, **compiled_with(model)}
+            return tuple, ([settings_of(parts), arguments or {}],)
         if id(value) in places:
             return _part, places[id(value)]
         if isinstance(value, keras.Model) and (value.built or value.weights):
             return _reduced_model(value)
+        if type(value) is keras.metrics.MeanMetricWrapper:
+            return wrapper_maker(value), ()
         if isinstance(value, keras.Loss | keras.Metric | keras.Optimizer):
             return type(value).from_config, (value.get_config(),)
         return NotImplemented
@@ -80,7 +85,7 @@ def _reduced_model(model: keras.Model) -> Any:
         saved = file.read_bytes()
     own |= {name: code for name, code in by_name.items() if code is not getattr(twin, "loss", None)}
     # A state is pickled after its object, so the loss may refer to the model.
-    return _model, (saved, own), _Compiled(model) if model.compiled else None, None, None, _compile
+    return _model, (saved, own), _Unsaved(model), None, None, _complete
 
 
 def _model(saved: bytes, own: dict[str, Any]) -> keras.Model:
@@ -92,8 +97,11 @@ def _model(saved: bytes, own: dict[str, Any]) -> keras.Model:
         return keras.saving.load_model(file, own, compile=False, safe_mode=False)
 
 
-def _compile(model: keras.Model, arguments: dict[str, Any]) -> None:
-    model.compile(**arguments)
+def _complete(model: keras.Model, unsaved: tuple[Settings, dict[str, Any]]) -> None:
+    settings, arguments = unsaved
+    apply_settings(parts_of_model(model), settings)
+    if arguments:
+        model.compile(**arguments)
 
 
 def _part(model: keras.Model, place: int) -> Any:

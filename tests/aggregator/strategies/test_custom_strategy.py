@@ -12,6 +12,7 @@ import pytest
 from fluffle.aggregator.strategies.base import Strategy, model_of
 from fluffle.aggregator.strategies.registry import find_user_strategy, make_strategy
 from fluffle.schemas import ClientUpdate, Experiment, RunStamp, Tensors, UserError
+from fluffle.schemas.tensors import GIVEN
 from tests.docs import example
 
 GOOD = example("docs/own-method.md", "class HalfLife(Strategy)")
@@ -133,6 +134,28 @@ def test_the_advice_after_a_divergence_knows_who_gets_untrained_tensors(
     assert own is not None
     own.accept(own.init(WEIGHTS), update(1.0), 0)
     assert ("sends = 'changes'" in (own.divergence_advice() or "")) == (sends != "changes")
+
+
+EACH_KEY = """
+class Last:
+    sends = {!r}
+    def init(self, weights):
+        return {{"model/" + key: array for key, array in weights.items()}}
+    def accept(self, state, update, staleness):
+        return {{key: update.tensors[key.removeprefix("model/")] for key in state}}
+    def step(self, state):
+        return state
+"""
+
+
+@pytest.mark.parametrize("sends", ["changes", "delta", "weights"])
+def test_an_update_has_each_weight_that_it_sees_even_with_given_frozen_ones(
+    tmp_path: Path, sends: str
+) -> None:
+    own = load(tmp_path, EACH_KEY.format(sends), "own.py:Last")
+    first = {f"{GIVEN}base": np.full(2, 7.0)} | WEIGHTS
+    model = model_of(own.step(own.accept(own.init(first), update(3.0), 0)))
+    assert [(key, one[0]) for key, one in model.items()] == [*zip(first, (7, 3, 3), strict=True)]
 
 
 def test_a_file_may_import_its_neighbours_and_shadows_none_of_ours(tmp_path: Path) -> None:

@@ -141,6 +141,42 @@ def test_a_penalty_on_the_scripts_model_acts_as_in_fit(holds: Any, is_sent: bool
     np.testing.assert_allclose(ours[0], model.get_weights()[0], rtol=1e-5)
 
 
+class Waves(layers.Layer):
+    def __init__(self, **settings: Any) -> None:
+        super().__init__(**settings)
+        self.frequencies = ops.array(np.random.default_rng().normal(size=(3, 3)), "float32")
+        self.height = 1.0
+
+    def call(self, x: Any) -> Any:
+        return self.height * ops.sin(x @ self.frequencies)
+
+
+@pytest.mark.parametrize("is_sent", [False, True])
+def test_what_no_configuration_has_acts_as_in_fit(is_sent: bool) -> None:
+    def distance(y: Any, predicted: Any) -> Any:
+        return ops.abs(y - predicted)
+
+    waves, first, last = Waves(), layers.Dense(3), layers.Dense(1)
+    model = keras.Sequential([keras.Input((3,)), waves, first, last])
+    waves.height = 0.5
+    first.kernel_regularizer = keras.regularizers.L2(0.5)  # too late, so fit ignores it
+    last.kernel.regularizer = lambda kernel: ops.sum(ops.square(first.kernel @ kernel))
+    last.kernel.constraint = keras.constraints.NonNeg()
+    metric = keras.metrics.MeanMetricWrapper(distance, name="distance")
+    model.compile(keras.optimizers.SGD(0.1), "mse", metrics=[metric])
+    task = fl.keras_task(model, (X, Y), (X, Y))
+    if is_sent:
+        there = unpack(memoryview(b"".join(pack(model, reducer_for(made(task))))))
+        task = fl.keras_task(there, (X, Y), (X, Y))
+    trainer = trainer_of(task)
+    expected = model.evaluate(X, Y, batch_size=40, verbose=0, return_dict=True)
+    assert trainer.evaluate(trainer.initial())[0] == pytest.approx(expected, rel=1e-4)
+    ours = trainer.train(trainer.initial(), Job("0", 1)).tensors
+    model.fit(X, Y, batch_size=40, epochs=3, verbose=0)
+    for own, plain in zip(ours.values(), model.get_weights(), strict=True):
+        np.testing.assert_allclose(own, plain, atol=1e-5)
+
+
 class Lasso(keras.Loss):
     def __init__(self, model: Any) -> None:
         super().__init__()

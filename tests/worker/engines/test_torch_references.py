@@ -15,6 +15,7 @@ pytest.importorskip("torch")
 import torch
 from torch import nn
 from torch.nn import functional as F
+from torch.nn.utils import prune
 from torch.utils.data import Dataset, Subset
 
 import fluffle as fl
@@ -100,6 +101,21 @@ def test_a_loss_or_a_model_that_holds_the_scripts_model_trains_as_in_a_loop(
     loss = loss_for(model)
     task = fl.torch_task(model, DATA, TEST, loss=loss)
     assert_as_in_a_loop(trainer_of(task, learning_rate=0.1, **WHOLE_BATCHES), model, loss)
+
+
+def test_a_pruned_model_trains_as_in_a_loop() -> None:
+    model, loss = network(), nn.MSELoss()
+    prune.l1_unstructured(model[0], "weight", 0.5)
+    task = fl.torch_task(model, DATA, TEST, loss=loss)
+    assert_as_in_a_loop(trainer_of(task, learning_rate=0.1, **WHOLE_BATCHES), model, loss)
+
+
+@pytest.mark.parametrize("prefix", ["module.", "_orig_mod.", "_orig_mod.module."])
+def test_first_weights_may_come_from_a_wrapped_model(prefix: str) -> None:
+    trainer = trainer_of(fl.torch_task(network(), DATA, TEST, loss=nn.MSELoss()))
+    given = network()
+    first = TORCH.initial_of_arrays(trainer.plan, given.state_dict(prefix=prefix))
+    torch.testing.assert_close(TORCH.model(trainer.plan, first.tensors)(X), given(X))
 
 
 def test_a_task_that_keeps_its_model_is_not_misled_by_the_next_one() -> None:

@@ -17,6 +17,7 @@ from fluffle.worker.keras_internals import (
     producer_of,
 )
 from fluffle.worker.tasks.error_text import quoted
+from fluffle.worker.tasks.keras.settings import apply_settings, settings_of
 from fluffle.worker.tasks.redirection import redirected
 
 if TYPE_CHECKING:
@@ -31,9 +32,11 @@ def copy_model(model: keras.Model) -> keras.Model:
         _adapt(twin, model)
         if model.weights:  # a model that was never called may have inner models with weights
             twin.set_weights(model.get_weights())
+        parts = parts_of_model(model)
+        twins = dict(zip(map(id, parts), parts_of_model(twin), strict=True))
+        apply_settings(parts_of_model(twin), redirected(settings_of(parts), twins))
         if model.compiled:
             optimizer = type(model.optimizer).from_config(model.optimizer.get_config())
-            twins = dict(zip(map(id, parts_of_model(model)), parts_of_model(twin), strict=True))
             twin.compile(optimizer, **redirected(compiled_with(model), twins))
     except Exception as error:
         raise UserError(

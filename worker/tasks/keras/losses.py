@@ -14,7 +14,7 @@ from fluffle.base.errors import closest_name
 from fluffle.plugins.keras_2 import refuse_keras_2
 from fluffle.schemas import UserError
 from fluffle.schemas.metrics.criterion import NAMED
-from fluffle.worker.keras_internals import compiled_with
+from fluffle.worker.keras_internals import compiled_with, wrapper_maker
 from fluffle.worker.metrics.kinds import by_name, is_over_all
 from fluffle.worker.metrics.other_names import advice_for_metric
 from fluffle.worker.tasks.error_text import quoted
@@ -245,8 +245,12 @@ def _copy_of(metric: LossOrMetric) -> LossOrMetric:
 
     A user's own metric is copied by its attributes, because users rarely write get_config().
     """
+    import keras
+
     kind = type(metric)
     try:
+        if kind is keras.metrics.MeanMetricWrapper:
+            return wrapper_maker(metric)()
         if kind.__module__.partition(".")[0] == "keras":
             return kind.from_config(metric.get_config())
         twin = object.__new__(kind)

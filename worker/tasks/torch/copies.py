@@ -29,7 +29,7 @@ def copy_of(model: Any) -> nn.Module:
             raise UserError(f"in a copy of the model, {key} would lose {lost}. {_REMEDY}")
         places.add(place)
     try:
-        copied = copy.deepcopy(model)
+        copied = copy.deepcopy(model, _recomputed(model))
         attributes = [vars(layer) for layer in copied.modules()]
         own = redirected(attributes, _twins(model, copied), layers_and_weights(copied))
     except (RuntimeError, TypeError) as error:
@@ -44,6 +44,19 @@ def copy_of(model: Any) -> nn.Module:
             "the plain module, or a function that makes the model."
         )
     return copied
+
+
+def _recomputed(model: nn.Module) -> dict[int, Any]:
+    """Returns stand-ins for the weights that the hooks of ``prune`` and ``weight_norm`` compute
+    before each call. ``deepcopy`` refuses such tensors.
+    """
+    return {
+        id(one): one.detach().clone()
+        for layer in model.modules()
+        for name, one in vars(layer).items()
+        if getattr(one, "grad_fn", None) is not None
+        and (hasattr(layer, f"{name}_orig") or hasattr(layer, f"{name}_g"))
+    }
 
 
 def task_for(task: Any, model: nn.Module) -> Any:

@@ -33,6 +33,8 @@ _log = logging.getLogger(__name__)
 _OTHERS = f"{TRAINED}.safetensors"
 #: The keys under which training scripts usually keep the ``state_dict`` in a checkpoint.
 _IN_CHECKPOINT = ("state_dict", "model_state_dict", "model")
+#: What ``torch.compile`` and ``DataParallel`` put before each key of a model.
+_OF_WRAPPERS = ("_orig_mod.", "module.")
 
 
 def load_weights(plan: Plan, sent: Tensors, state: Tensors | None) -> ModuleWeights:
@@ -146,6 +148,9 @@ def initial_from_file(plan: Plan, source: Path | Mapping[str, Any]) -> InitialWe
             "same LoRA, or merge the adapter into the model."
         )
     is_whole = file is None or not file.stem.endswith(TRAINED)
+    for prefix in _OF_WRAPPERS:
+        if all(key.startswith(prefix) and key not in weights.names for key in theirs):
+            theirs = {key.removeprefix(prefix): array for key, array in theirs.items()}
     return _match_weights(plan, weights, theirs, is_whole)
 
 
