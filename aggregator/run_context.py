@@ -65,6 +65,8 @@ class RunContext:
     pauses: bool = False
     #: Whether a halving has lowered the limits. It is then no failure if no update counts in time.
     is_shortened: bool = False
+    #: Whether a study was proposed to one of the run's sites, as far as the broker can tell.
+    has_study: bool = False
 
     def new_run_id(self) -> str:
         """Returns the id for a new run. A run that already exists in the folder keeps its own

@@ -390,6 +390,7 @@ class AggregatorService:
                 helper_key=self._helper_key,
                 code=self._run.code.absolute(),
                 is_shortened=self._run.is_shortened,
+                has_study=self._run.has_study,
             ),
             ledger,
             self._port,

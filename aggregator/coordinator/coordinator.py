@@ -57,7 +57,10 @@ from fluffle.aggregator.coordinator.effects import Duplicate, Effect, Hold, Resu
 from fluffle.aggregator.coordinator.failed_trainings import FailedTrainings
 from fluffle.aggregator.coordinator.handlers.evaluations import EvaluationHandler
 from fluffle.aggregator.coordinator.handlers.failures import FailureHandler
-from fluffle.aggregator.coordinator.handlers.initial_version import InitialVersion
+from fluffle.aggregator.coordinator.handlers.initial_version import (
+    InitialVersion,
+    why_not_from_sites,
+)
 from fluffle.aggregator.coordinator.handlers.next_version import VersionMaker
 from fluffle.aggregator.coordinator.handlers.partial_checkpoints import PartialCheckpoints
 from fluffle.aggregator.coordinator.handlers.publishing import ModelPublisher
@@ -124,11 +127,12 @@ class Coordinator:
         helper_key: str | None = None,
         code: Path | None = None,
         is_shortened: bool = False,
+        has_study: bool = False,
     ) -> None:
         """selector: chooses clients. Default: the experiment's selector, with all clients
         available.
         helper_key: the public key of the helper, if the run has its own helper.
-        code: the folder of the experiment's files. is_shortened: as in ``RunContext``.
+        code: the folder of the experiment's files. is_shortened, has_study: as in ``RunContext``.
         """
         self.experiment = experiment
         self.run = run
@@ -177,7 +181,9 @@ class Coordinator:
         self._checkpoints = checkpoints = PartialCheckpoints(state)
         self.evaluations = evaluations = EvaluationHandler(state, admission, checkpoint)
         self._end = end = RunEnd(state, publisher, evaluations, failures, is_shortened)
-        self._initial = initial = InitialVersion(state, admission, publisher, failures, end)
+        #: Why no site may make version 0, or "".
+        self.why_not_from_sites = why = why_not_from_sites(experiment, has_study)
+        self._initial = initial = InitialVersion(state, admission, publisher, failures, end, why)
         self._versions = versions = VersionMaker(
             state,
             admission,

@@ -6,7 +6,6 @@ import logging
 
 from fluffle.aggregator.coordinator.coordinator import Coordinator
 from fluffle.aggregator.coordinator.effects import Effect, Publish, RecordEvaluation
-from fluffle.aggregator.coordinator.handlers.initial_version import why_not_from_sites
 from fluffle.aggregator.observers.base import Observer
 from fluffle.schemas import Evaluation, GlobalModel
 from fluffle.schemas.metrics.site_metrics import evaluation_set_name, is_mean
@@ -50,7 +49,7 @@ class RunNotes(Observer):
     def _awaited_weights(self, request: GlobalModel) -> str:
         has_task = not self._experiment.task.is_absent
         initial = "start the aggregator with --initial FILE"
-        if why := why_not_from_sites(self._experiment):
+        if why := self._coordinator.why_not_from_sites:
             remedy = f"Start an evaluator, or {initial}" if has_task else f"So {initial}"
             return f"waiting for version 0, which no site may make, because {why}. {remedy}"
         if has_task and not request.attempt:

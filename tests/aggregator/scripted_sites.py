@@ -29,9 +29,11 @@ class SiteFederation(Federation):
         initial: Tensors | None = MODEL,
         identity: str = "none",
         mode: str = "concurrent",
+        has_study: bool = False,
         **tables: Any,
     ) -> None:
         self._initial = initial
+        self._has_study = has_study
         tables["aggregation"] = {"keep_updates": False, **tables.get("aggregation", {})}
         tables["experiment"] = {"versions": 100, **tables.get("experiment", {})}
         participation = {"residents": list(sites), "identity": identity, "mode": mode}
@@ -45,7 +47,7 @@ class SiteFederation(Federation):
         run = RunContext(
             self.experiment, self.folder, run_id="run", initial=self._initial, now=lambda: self.now
         )
-        self.service = AggregatorService(run, self.port)
+        self.service = AggregatorService(replace(run, has_study=self._has_study), self.port)
         self.service.begin()
 
     @property

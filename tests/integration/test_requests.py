@@ -73,7 +73,9 @@ def after_a_run(wards):
     ends(
         wards.start("site", "approve", folder, study, "--data", folder / "data", "--evaluations=99")
     )
-    ends(wards.start("aggregator", "new.toml", *wards.place, "--out=out", "--initial=zero.npz"))
+    centre = wards.start("aggregator", "new.toml", *wards.place, "--out=out", "--initial=zero.npz")
+    ends(centre)
+    assert "study table" in centre.output  # it knows that the run has a study
     wait_until(lambda: "is over" in site.output, site)
     return site, study
 

@@ -30,8 +30,10 @@ from fluffle.schemas.tables.aggregation import ROBUST
 from fluffle.schemas.tables.update_steps import Noise
 from fluffle.schemas.wire.rejection_reasons import REASONS
 
+_OF_EVALUATOR = "the evaluator is asked"
 
-def why_not_from_sites(experiment: Experiment) -> str:
+
+def why_not_from_sites(experiment: Experiment, has_study: bool) -> str:
     """Returns why no site may make version 0 of this run, or ""."""
     if experiment.may_have_epsilon or any(isinstance(s, Noise) for s in experiment.update_steps):
         return "noise and masks would not cover what its weights show of its data"
@@ -39,6 +41,8 @@ def why_not_from_sites(experiment: Experiment) -> str:
         return f"{strategy} trusts no single site"
     if experiment.participation.trusted_users is not None:
         return "participation.trusted_users names those who may"
+    if (has_study or experiment.task.columns) and not experiment.task.is_absent:
+        return "a study trusts no single site"
     return ""
 
 
@@ -52,6 +56,7 @@ class InitialVersion:
         publisher: ModelPublisher,
         failures: FailedTrainings,
         end: RunEnd,
+        why_not_from_sites: str,
     ) -> None:
         self._run = run
         self._admission = admission
@@ -59,6 +64,7 @@ class InitialVersion:
         self._failures = failures
         self._end = end
         self._failed_workers: set[str] = set()
+        self._why_not_from_sites = why_not_from_sites
         self._asks_sites = False
 
     def request(self, now: float) -> Iterator[Effect]:
@@ -68,7 +74,7 @@ class InitialVersion:
         if run.experiment.task.clients:
             yield Assign([turn], run.turns.timeout.seconds)
             return
-        may_ask_sites = not why_not_from_sites(run.experiment)
+        may_ask_sites = not self._objection_to_sites()
         is_repeated = self._publisher.attempts.number > 0
         self._asks_sites = may_ask_sites and (is_repeated or run.experiment.task.is_absent)
         asks_later = may_ask_sites and not self._asks_sites
@@ -78,16 +84,21 @@ class InitialVersion:
     def ask_sites(self) -> Iterator[Effect]:
         """End the time in which only an evaluator is asked."""
         self._run.timers.deadline = inf
-        if not self._run.has_evaluator:
+        if not self._objection_to_sites():
             self._asks_sites = True
             yield self._publisher.request_weights()
+
+    def _objection_to_sites(self) -> str:
+        """An evaluator keeps its right even if it comes late, is slow or fails."""
+        is_for_evaluator = self._run.has_evaluator and not self._run.experiment.task.is_absent
+        return self._why_not_from_sites or (_OF_EVALUATOR if is_for_evaluator else "")
 
     def handle(self, update: ClientUpdate, now: float) -> Iterator[Effect]:
         """Make version 0 from an answer to the request, or reject the answer."""
         reason = first_reason(INITIAL_CHECKS, update, self._admission.rules)
         is_of_site = update.worker in self._run.experiment.residents
-        if reason is None and is_of_site and not self._asks_sites:
-            why = why_not_from_sites(self._run.experiment) or "the evaluator is asked"
+        why = self._objection_to_sites() or ("" if self._asks_sites else _OF_EVALUATOR)
+        if reason is None and is_of_site and why:
             yield Reject(update.update_id, "forged", f"no site may make version 0, because {why}")
             return
         if reason is not None:
@@ -109,6 +120,9 @@ class InitialVersion:
         if not turns.fail(answer.update_id):
             return
         self._failures.add(answer, why, turns.next)
+        experiment = self._run.experiment
+        if not experiment.task.clients and answer.worker not in experiment.residents:
+            self._run.has_evaluator = True
         # Idle workers get turns in rotation, so all have tried when one of them fails again.
         has_failed_before = answer.worker in self._failed_workers
         self._failed_workers.add(answer.worker)

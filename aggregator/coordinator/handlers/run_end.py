@@ -112,7 +112,7 @@ class RunEnd:
         """If no evaluator has come, the sites' results are all that there will be."""
         run, evaluations = self._run, self._evaluations
         has_means = is_mean(evaluations.stopping.yardstick)
-        is_up_to_sites = (has_means or run.experiment.task.is_absent) and not run.has_evaluator
+        is_up_to_sites = (has_means or not run.experiment.task.clients) and not run.has_evaluator
         if is_up_to_sites and now >= run.timers.evaluator_due_at():
             return evaluations.site_means.have_measured(run.version)
         return evaluations.has_final_results()

@@ -151,7 +151,7 @@ def aggregator(
                 replica.close()
     found_finished = service.coordinator is None and outcome == "finished"
     _log.info("%s: %s", outcome, out)
-    if outcome == "finished" and experiment.has_letters and not experiment.task.is_absent:
+    if outcome == "finished" and run.has_study and not experiment.task.is_absent:
         command = shell_command("study", "table", out)
         _log.info(f"For the best version's result at each site and validator: {command} --broker …")
     if found_finished:

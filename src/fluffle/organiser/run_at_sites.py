@@ -20,7 +20,7 @@ from fluffle.config.device_files import check_table_sizes
 from fluffle.helper.service import check_helper_key
 from fluffle.monitor.participation_warnings import participation_warnings
 from fluffle.organiser.statistics.standardisation import with_scales
-from fluffle.organiser.studies.proposals import propose_to_late_sites
+from fluffle.organiser.studies.proposals import has_study, propose_to_late_sites
 from fluffle.results.model_loading import last_stage
 from fluffle.results.run_folders import check_folder, read_summary
 from fluffle.runner.current_model import following
@@ -68,6 +68,7 @@ class Federation:
         if not experiment.has_letters:
             return run
         propose_to_late_sites(experiment, run.code, self.url, self.name)
+        run = replace(run, has_study=has_study(experiment, self.url, self.name))
         key = experiment.task, experiment.residents
         task = self._scaled.get(key) or with_scales(run, self.url, self.name).task
         if task != experiment.task:

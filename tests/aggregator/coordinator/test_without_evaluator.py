@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+import numpy as np
 import pytest
 
 from fluffle.aggregator.coordinator.timers import EVALUATOR_WAIT_S, FINAL_AGAIN_S
@@ -45,6 +46,30 @@ def test_with_a_task_the_evaluator_comes_first(tmp_path, has_evaluator):
     assert makes_version_0(run) != has_evaluator
 
 
+def test_an_evaluator_that_comes_late_or_fails_keeps_its_right(tmp_path):
+    late = SiteFederation(tmp_path / "late", "ab", initial=None)
+    late.wait(EVALUATOR_WAIT_S)
+    hear_evaluator(late)
+    assert not makes_version_0(late)
+    assert makes_version_0(late, "e", "e")
+
+    run = SiteFederation(tmp_path / "fails", "ab", initial=None)
+    turn = Assignment.to_initialise(run.coordinator.run, Plan.of(run.experiment, "delta"))
+    broken = {name: array * np.nan for name, array in MODEL.items() if array.dtype.kind == "f"}
+    run.worker.submit(Envelope.of(initial_update(turn, "e", broken)))
+    run.wait(EVALUATOR_WAIT_S)
+    assert not makes_version_0(run)
+
+
+def test_a_study_waits_for_its_evaluator_but_a_centre_without_a_task_has_none(tmp_path):
+    run = SiteFederation(tmp_path / "task", "ab", initial=None, has_study=True)
+    run.wait(10 * EVALUATOR_WAIT_S)
+    assert not makes_version_0(run)
+    assert makes_version_0(run, "e", "e")
+    run = SiteFederation(tmp_path / "none", "ab", initial=None, has_study=True, task=NO_TASK)
+    assert makes_version_0(run)
+
+
 @pytest.mark.parametrize(
     "tables",
     [
@@ -74,6 +99,14 @@ def test_the_end_waits_for_no_site_that_has_left_and_no_unknown_evaluator(tmp_pa
     assert run.coordinator.phase == "finishing"
     run.tell("a", "left")
     assert run.coordinator.phase == ("finishing" if has_evaluator else "done")
+
+
+def test_the_end_waits_for_nothing_if_nobody_measures(tmp_path):
+    tables = {"experiment": {"versions": 1}, "evaluation": {"every_updates": 1}}
+    run = SiteFederation(tmp_path, "a", aggregation={"strategy": "fedbuff", "quorum": 1}, **tables)
+    run.wait(EVALUATOR_WAIT_S)
+    run.train("a")
+    assert run.coordinator.phase == "done"
 
 
 def test_a_run_that_began_with_the_default_task_keeps_it(tmp_path):

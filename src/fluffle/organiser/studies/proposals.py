@@ -167,6 +167,16 @@ def open_proposals(url: str, federation: str) -> list[Proposal]:
     return proposals
 
 
+def has_study(experiment: Experiment, url: str, federation: str) -> bool:
+    """Returns whether a study was ever proposed to one of the run's sites, or may have been."""
+    try:
+        letters = letters_to_sites(url, federation, Proposal)
+        asked = {site for one in letters if isinstance(one, Proposal) for site in one.sites}
+    except UserError:
+        return True
+    return not asked.isdisjoint(experiment.residents)
+
+
 def propose_to_late_sites(
     experiment: Experiment, code: Path, url: str, federation: str, validators: Sequence[str] = ()
 ) -> None:
