@@ -115,7 +115,9 @@ def test_the_wrong_unit_shows_before_and_during_a_run_and_each_site_keeps_the_mo
     assert curves[1, run["best_version"]] < 0.6 < 0.9 < curves[0, run["best_version"]]
     assert run["metrics"] == {"accuracy": pytest.approx(np.mean(accuracies))}
     assert (shown["quiet"]["metrics"], sent(tmp_path / "quiet", "evaluation")) == ({}, [])
-    assert told[0][-1] == {"metrics": {"accuracy": accuracies[0]}, "examples": 100}
+    last_told = told[0][-1]
+    assert last_told.items() >= {"metrics": {"accuracy": accuracies[0]}, "examples": 100}.items()
+    assert last_told.get("compared_metrics", {}).keys() <= {"accuracy"}
     # And each site has the last version, also one that comes back after the end
     with open_ledger(out) as ledger:
         last = read_weights(ledger, "last").tensors

@@ -96,7 +96,7 @@ class Shop:
             stay=True,
             models_folder=self.folder / "site/models",
             current=self.current if follows else None,
-            own=TaskSource(task=f"{self.task}:Shop", data=self.data),
+            own=TaskSource(task=f"{self.task}:Shop", data=self.data, reports_columns=True),
         )
         self._thread = threading.Thread(target=self.service.run, daemon=True)
         self._thread.start()

@@ -8,8 +8,10 @@ from pathlib import Path
 import pytest
 
 from fluffle.base.linked_folder import replacing_folder
+from fluffle.schemas import ClientUpdate
+from fluffle.schemas.wire.verdict_headers import verdict_headers
 from tests.integration.processes import wait_until
-from tests.site.growing_site import Shop, lines, shop
+from tests.site.growing_site import TASK, Shop, lines, shop
 
 __all__ = ["shop"]
 
@@ -31,6 +33,41 @@ def test_a_clearly_worse_version_is_not_used_also_after_a_restart(shop: Shop) ->
     for step in range(1, 120):
         shop.answer(2 + step / 2000)
     assert shop.in_use()[0] < 80
+
+
+@pytest.mark.slow
+def test_a_better_version_is_always_used(shop: Shop) -> None:
+    """The small losses that the site has accepted must not count against a gain."""
+    shop.start()
+    assert [shop.answer(slope).version_in_use for slope in (2, 2.013, 2.0129)] == [1, 2, 3]
+
+
+@pytest.mark.slow
+def test_other_columns_reach_the_model_only_after_the_run_has_accepted_them(shop: Shop) -> None:
+    def columns() -> list[str]:
+        shop.stop()
+        encoding = json.loads((shop.current / "model.encoding.json").read_text())
+        return [column["name"] for column in encoding["columns"]]
+
+    def after(update: ClientUpdate, verdict: str) -> ClientUpdate:
+        shop.publish(2, **verdict_headers(shop.run_id, {update.update_id: verdict}))
+        return shop.receive(lambda one: isinstance(one, ClientUpdate))
+
+    def write(header: str) -> None:
+        shop.data.write_text(header + "".join(f"{n},{n},{2 * n}\n" for n in range(200)))
+
+    shop.task.write_text(TASK.replace(", **names", ""))
+    write("row,x,y\n")
+    shop.start()
+    shop.answer()
+    assert columns() == ["row", "x"]
+    write("x,row,y\n")
+    shop.start()
+    after(shop.answer(), "other_columns")
+    assert columns() == ["row", "x"]
+    shop.start()
+    assert after(shop.answer(), "counted").version_in_use == shop.version
+    assert columns() == ["x", "row"]
 
 
 @pytest.mark.slow

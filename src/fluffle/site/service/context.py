@@ -178,6 +178,12 @@ class SiteContext(Supervisor):
         trainer = TrainerProxy(self.task, plan)
         return current.judge(trainer, version, measured) if current else Verdict()
 
+    def on_verdict(self, update_id: str, has_counted: bool) -> None:
+        """Let the current model follow the run again if the run has accepted changed columns."""
+        if self.data and self._current:
+            self.data.on_verdict(update_id, has_counted)
+            self._current.is_frozen &= self.data.has_other_columns
+
     def write_current(self, now: bool = False) -> None:
         """As ``CurrentModel.write``."""
         if self._current and self.data and self._current.write(self.task, now):
@@ -286,6 +292,7 @@ class SiteContext(Supervisor):
             data.end_reading(sources, marks.test if marks else None, ask)
         if self._current is not None:
             self._current.on_new_rows(data.recent_rows() if data else None)
+            self._current.is_frozen = bool(data and data.has_other_columns)
 
 
 def _run_id(plan: Plan) -> str:

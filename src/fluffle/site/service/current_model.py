@@ -103,6 +103,8 @@ class CurrentModel:
         #: The results with which the model in use has yet to be written.
         self._unwritten: dict[str, Any] | None = None
         self._write_at = 0.0
+        #: While the site reads other columns, it would misjudge versions and misname their inputs.
+        self.is_frozen = False
 
     def on_new_rows(self, recent: Rows | None) -> None:
         """Forget all results. recent: the indices of the recent held-out rows, unless all are."""
@@ -120,7 +122,7 @@ class CurrentModel:
             self._say(
                 logging.INFO, "versions cannot be checked without a loss on held-out examples"
             )
-        if name is None or not new.number:  # version 0 has learnt nothing in this run
+        if name is None or not new.number or self.is_frozen:  # version 0 has learnt nothing
             return Verdict()
         new = replace(new, weights=model_groups(new.weights))
         if not has_separate_model(trainer.plan):
@@ -153,6 +155,8 @@ class CurrentModel:
         started = time.monotonic()
         version, facts, plan = self._in_use, self._unwritten, task.opened
         if not (version and facts and plan) or (started < self._write_at and not now):
+            return False
+        if self.is_frozen:
             return False
         is_first = not self.link.exists()
         try:
@@ -204,7 +208,7 @@ class CurrentModel:
             both = [self._metrics(trainer, one, False) for one in (new, old)]
         after, before = map(loss, both)
         lost = max(0.0, self._lost + after - before) if math.isfinite(before) else 0.0
-        is_worse = not math.isfinite(after) or lost > _SLIGHTLY * abs(before)
+        is_worse = not math.isfinite(after) or (after > before and lost > _SLIGHTLY * abs(before))
         rows = np.arange(examples, dtype=np.int32) if rows is None else rows
         is_doubtful = 0 < lost < min(_GROSSLY * abs(before), old.clear_loss)
         if is_worse and is_doubtful and len(rows) >= _GROUPS:
@@ -222,7 +226,8 @@ class CurrentModel:
         other = "the model in use" if old.run_id else "an untrained model"
         count = f"{len(rows):,} recent" if len(rows) else "the"
         found = f"its {by.name} on {count} held-out examples is {values[0]}"
-        return f"{found}, but {other} has {values[1]}"
+        earlier = ", and an earlier one was better still" if self._lost else ""
+        return f"{found}, but {other} has {values[1]}{earlier}"
 
     def _say(self, level: int, why: str) -> None:
         _log.log(

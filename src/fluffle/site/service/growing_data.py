@@ -47,6 +47,8 @@ class _Known(Value):
     sha256: str = ""
     #: 0 for the run's first rows.
     edition: int = 0
+    #: Those of the run's first reading, or later ones with which an update has counted.
+    columns: str | None = None
 
 
 class GrowingData:
@@ -60,6 +62,8 @@ class GrowingData:
         #: What the last reading of this process has found.
         self.sources: Sources | None = None
         self._known = _Known()
+        #: The updates from other columns that wait for a verdict.
+        self._on_trial: set[str] = set()
         self._sides: Tensors = {}
         #: A hash of each held-out row, and the edition in which it came.
         self._held_out: NDArray[Any] = np.zeros(0, np.uint64)
@@ -80,6 +84,23 @@ class GrowingData:
     def edition(self) -> int:
         """Grows with each change of the rows."""
         return self._known.edition
+
+    @property
+    def has_other_columns(self) -> bool:
+        """Whether the columns or their order have changed, and the run has not accepted this."""
+        return self.sources is not None and self.sources.columns not in (None, self._known.columns)
+
+    def on_update(self, update_id: str) -> None:
+        """Note an update from the present rows."""
+        if self.has_other_columns:
+            self._on_trial.add(update_id)
+
+    def on_verdict(self, update_id: str, has_counted: bool) -> None:
+        """An update counts only if its columns are those of the other sites."""
+        if has_counted and update_id in self._on_trial and self.sources:
+            self._known = self._known.model_copy(update={"columns": self.sources.columns})
+            self._save()
+        self._on_trial.discard(update_id)
 
     def recent_rows(self) -> NDArray[np.int32] | None:
         """Returns the indices of the recent held-out rows; None if all are recent."""
@@ -123,6 +144,8 @@ class GrowingData:
 
     def end_reading(self, sources: Sources, test: Marks | None, ask: Ask) -> None:
         """A child has read the data. test: the marks of the held-out rows, if it can list them."""
+        if self.sources is None or self.sources.columns != sources.columns:
+            self._on_trial.clear()
         self.sources = sources
         paths = self.watch.paths = sources.paths or ([self._data] if self._data else [])
         sha256 = (
@@ -140,6 +163,8 @@ class GrowingData:
             )
             editions = [came_in.get(row, edition) for row in self._held_out.tolist()]
             self._came_in = np.array(editions, np.int64)
+        if known.columns is None and sources.columns:
+            self._known = self._known.model_copy(update={"columns": sources.columns})
         self.keep_sides(ask, must_save=self._known is not known)
 
     def keep_sides(self, ask: Ask, must_save: bool = False) -> None:
@@ -147,7 +172,10 @@ class GrowingData:
         new = ask(TakeSides()).sides
         if new or must_save:
             self._sides |= new
-            rows = {"rows/held_out": self._held_out, "rows/came_in": self._came_in}
-            with explain_os_errors(f"write {self._file}"):
-                make_folders(self._file.parent)
-                replace_file(self._file, pack(self._known.model_dump(), self._sides | rows))
+            self._save()
+
+    def _save(self) -> None:
+        rows = {"rows/held_out": self._held_out, "rows/came_in": self._came_in}
+        with explain_os_errors(f"write {self._file}"):
+            make_folders(self._file.parent)
+            replace_file(self._file, pack(self._known.model_dump(), self._sides | rows))

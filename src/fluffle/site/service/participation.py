@@ -226,6 +226,7 @@ class Participation:
             self._handle_lost_versions(headers.resumed_from)
         self._version = model.version
         for update_id, verdict in self.contribution.hear(headers.verdicts, model.version).items():
+            self._site.on_verdict(update_id, verdict == COUNTED)
             self._gate.record("verdict", message_id=update_id, state=verdict)
             if verdict != COUNTED:
                 warn_of_verdict(update_id, verdict)

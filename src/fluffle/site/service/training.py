@@ -114,6 +114,7 @@ def train(site: SiteContext, step: TrainClient, received_bytes: int) -> SiteTrai
         update = update.model_copy(update={"data_edition": site.trained_edition})
     if site.data and site.data.sources and (columns := site.data.sources.columns):
         update = update.model_copy(update={"columns": columns})
+        site.data.on_update(update.update_id)
     return SiteTraining(update, trained.examples, of_global, of_local, verdict)
 
 
