@@ -170,6 +170,7 @@ def test_mistakes_in_the_loop_are_named_and_spoil_nothing(centre):
         }.items():
             with pytest.raises(fl.UserError, match=said):
                 mistake()
+        assert next(iter(federation)).version == 0  # a new loop gets the model again
         federation.send(good, examples=np.int64(1))
         with pytest.raises(fl.UserError, match="once for each model"):
             federation.send(good, examples=1)

@@ -66,6 +66,8 @@ class Federation:
         self._warn = WarnOnce(_log)
         #: The turn that waits for ``send``.
         self._turn: Turn | None = None
+        #: A new loop gets the model of that turn again, as after an error in the last loop.
+        self._is_begun_again = False
         self._is_over = False
         self._result: Model | None = None
 
@@ -105,10 +107,15 @@ class Federation:
             self._thread.join(LEAVE_S)
 
     def __iter__(self) -> Self:
+        self._is_begun_again = True
         return self
 
     def __next__(self) -> Model:
         self._check_is_open()
+        if self._turn is not None and self._is_begun_again:
+            self._is_begun_again = False
+            return Model(self._turn.model.version, self._form.for_user(self._turn.base))
+        self._is_begun_again = False
         if self._turn is not None:
             raise UserError(
                 f"nothing was sent for version {self._turn.model.version}. Call federation.send() "
