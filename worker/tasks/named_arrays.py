@@ -23,6 +23,7 @@ from urllib.parse import unquote
 import numpy as np
 from numpy.typing import NDArray
 
+from fluffle.base.durable_files import replacing_file
 from fluffle.base.errors import printable
 from fluffle.schemas import Tensors, UserError
 from fluffle.schemas.other_names import advice_for
@@ -206,5 +207,5 @@ def write_npz(arrays: Tensors, path: Path) -> None:
         name: array.astype(np.float32) if dtype_name(array) == "bfloat16" else array
         for name, array in arrays.items()
     }
-    with path.open("wb") as file:
+    with replacing_file(path.resolve(), durable=False) as file:
         np.savez(file, **plain)

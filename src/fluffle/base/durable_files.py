@@ -7,7 +7,10 @@ from __future__ import annotations
 
 import os
 import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
+from typing import BinaryIO
 
 
 def sync(descriptor: int) -> None:
@@ -52,9 +55,16 @@ def replace_file(path: Path, text: str | bytes, durable: bool = True) -> None:
 
     durable: also guarantee this after a loss of power. Raises: OSError.
     """
+    with replacing_file(path, durable) as file:
+        file.write(text.encode() if isinstance(text, str) else text)
+
+
+@contextmanager
+def replacing_file(path: Path, durable: bool = True) -> Iterator[BinaryIO]:
+    """As ``replace_file``, for a caller that writes the bytes inside this context."""
     new = path.with_name(f".{path.name}.new")
     with new.open("wb") as file:
-        file.write(text.encode() if isinstance(text, str) else text)
+        yield file
         if durable:
             file.flush()
             sync(file.fileno())
