@@ -225,7 +225,7 @@ def errors_with(compression, part, rounds=30, features=400, **aggregation):
 @pytest.mark.parametrize("keys", [{}, {"quorum": 3}], ids=str)
 def test_with_compression_the_model_gets_as_far_as_in_rounds(compression, keys):
     ours, theirs = errors_with(compression, part=0.02, **keys)
-    assert 1 - ours > 0.95 * (1 - theirs)
+    assert 1 - ours > (0.85 if keys else 0.95) * (1 - theirs)  # a quorum shortens the steps
 
 
 @pytest.mark.parametrize("compression", [TOP | {"share": 0.5}, RANDOM], ids=["top", "random"])

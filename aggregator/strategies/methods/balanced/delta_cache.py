@@ -102,7 +102,7 @@ class LastDeltas:
         terms = [(factor, last.tensors) for factor, last in factors]
         shares = self._value_shares()
         _, heaviest = max(shares, key=lambda pair: pair[0])
-        news = min(1.0, numbers.turnout / LEAST_DIVISOR)
+        news = min(1.0, numbers.turnout / (1.0 if self._round.is_split else LEAST_DIVISOR))
         mean = Mean(
             lambda key, part: _sum(terms, key, part),
             step,

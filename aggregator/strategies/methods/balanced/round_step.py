@@ -10,10 +10,12 @@ If all clients answer, the mean is FedAvg's step. Of a late delta, it has only t
 still ahead of y. If most deltas arrive L rounds late, the model would swing, so
 w = 1 / (1 + 1.5 L).
 
-beta is w times ``FOLLOW_UP`` |D| / |D'|, so there is less momentum when the steps shrink. Its limit
-begins at 0 and rises slowly, so that the momentum can overshoot by little more than the model is
-already ahead of FedAvg. For this reason, clients can train from the very model that is measured and
-exported. When a step turns back, there is no momentum, and the limit begins at 0 again.
+beta is w times ``FOLLOW_UP`` times the way that D goes on in the last round's direction, as a part
+of |D'|. So there is less momentum when the steps shrink or bend. Sampled clients bend every step,
+so the fewer clients train, the more only the length of D counts. The limit of beta begins at 0
+and rises slowly, so that the momentum can overshoot by little more than the model is already ahead
+of FedAvg. For this reason, clients can train from the very model that is measured and exported.
+When a step turns back, there is no momentum, and the limit begins at 0 again.
 
 A quorum or a deadline that the experiment sets can make a version before all clients had their
 time. It is the model with which the round would end if no further update came. The round then goes
@@ -92,6 +94,8 @@ class Mean(NamedTuple):
     sample: Sum
     #: The factor of beta.
     trust: float
+    #: The part of all clients that train in a round.
+    share: float = 1.0
     carried: float = 0.0
     #: As for ``server_step``.
     value: Callable[[str, slice], Sum] | None = None
@@ -184,7 +188,9 @@ class Round:
     def following(self, state: State, mean: Mean, rate: float, numbers: Numbers) -> State:
         """Returns the state of the next version. numbers: those of the round with this buffer."""
         step = rate * mean.sample + mean.carried * self.step
-        beta, run = self._momentum(step, STATISTICS_RISE if _has_statistics(state) else 1.0)
+        beta, run = self._momentum(
+            step, mean.share, STATISTICS_RISE if _has_statistics(state) else 1.0
+        )
         beta *= 0.0 if numbers.drops_momentum else mean.trust
         optimizer = _Nesterov(self.is_split, rate, beta, numbers.beta, self.is_new, mean.carried)
         state = server_step(state, optimizer, mean.delta, mean.value, exact=mean.exact)
@@ -192,7 +198,7 @@ class Round:
         state[_SAMPLES] = np.array([self.last_start, self.start, step])
         return state | self.trajectory.continued_to(model_of(state)).state
 
-    def _momentum(self, step: Sum, rise: float) -> tuple[float, float]:
+    def _momentum(self, step: Sum, share: float, rise: float) -> tuple[float, float]:
         """Returns beta, and for how many rounds the steps have not turned back."""
         numbers = self.numbers
         way = self.start - self.last_start
@@ -200,10 +206,12 @@ class Round:
         lengths = length * math.sqrt(dot(way, way))
         if not (0 < lengths < math.inf and numbers.last_length):
             return 0.0, 0.0
-        goes_on = min(1.0, max(0.0, SIDEWAYS + TURN * dot(step, way) / lengths))
+        cosine = dot(step, way) / lengths
+        goes_on = min(1.0, max(0.0, SIDEWAYS + TURN * cosine))
         run = min(len(MOST_MOMENTUM) - 1, goes_on * (numbers.last_run + rise))
         most = MOST_MOMENTUM[round(run)]
-        return goes_on * min(most, FOLLOW_UP * length / numbers.last_length), run
+        ahead = length * max(0.0, 1 - share * (1 - cosine))
+        return goes_on * min(most, FOLLOW_UP * ahead / numbers.last_length), run
 
 
 def weight_for(lags: Iterable[tuple[float, float]]) -> float:

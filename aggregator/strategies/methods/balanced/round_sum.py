@@ -48,7 +48,7 @@ def add_to_sum(
     return add_all_to_buffer(state, rows)
 
 
-def step_by_sum(state: State, rate: float) -> State:
+def step_by_sum(state: State, rate: float, share: float) -> State:
     """Returns the state of the next version."""
     stalenesses = stalenesses_of(state)
     now = Round.of(state, stalenesses)
@@ -61,6 +61,7 @@ def step_by_sum(state: State, rate: float) -> State:
         lambda key, part: sum_of(state, key, part) / divisor,
         sample(sums, sums) / divisor,
         trust=weight,
+        share=share,
         carried=before.divisor / divisor,
     )
     return now.following(state, mean, rate, replace(before, turnout=turnout, divisor=divisor))

@@ -53,6 +53,8 @@ class Balanced(Plain, Summing):
     by_examples: bool = True
     #: Whether a round can have several versions.
     is_split: bool = False
+    #: The part of all clients that train at the same time.
+    share: float = 1.0
     #: None: all deltas are in memory.
     disk: Disk | None = None
 
@@ -80,7 +82,7 @@ class Balanced(Plain, Summing):
         """Make the next version."""
         if has_delta_cache(state):
             return LastDeltas(state).step(self.rate)
-        return step_by_sum(state, self.rate)
+        return step_by_sum(state, self.rate, self.share)
 
 
 def has_delta_cache(state: State) -> bool:
@@ -147,4 +149,5 @@ class BalancedParameters(Parameters):
             self.server_learning_rate,
             by_examples,
             is_split=not (experiment.has_grace and experiment.awaits_trainings),
+            share=experiment.concurrency / (experiment.task.clients or 1) or 1.0,
         )
