@@ -72,9 +72,9 @@ NOT_SAVED = {
     "Selector": "_absent _admits_all _arrival _clients _duration _seed selection",
     "UpdateAdmission": """rules _any_extras _widens _takes_submodels _measures
         _rejects_long _compares_in_buffer
-        _too_long changes _drift""",
+        _too_long changes _drift columns""",
     "OutlierDetector": "_table _sends _medians _scales",
-    "StragglerWait": "_allowance _experiment _remembers",
+    "StragglerWait": "_allowance _experiment _remembers _trainings_end_run",
     "EarlyStopping": "_table",
     "Timers": "hold_s _experiment",
     "FailedTrainings": "_tries",
