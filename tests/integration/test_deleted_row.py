@@ -90,7 +90,7 @@ def test_a_coin_toss_is_never_better(start: Start, server: Node, tmp_path: Path)
         np.save(table, np.load(table)[1:])
     sites = [start("site", "join", tmp_path / name) for name in ("rows", "groups")]
     assert [one.wait() for one in (lead, *sites)] == [0] * 3
-    # Then only the first has learnt its held-out rows, and neither says "better"
+    # Then neither has learnt its held-out rows, and neither says "better"
     run = fl.load(out)
     assert run.history.accuracy.max() < 0.6
     for name, site in zip(("rows", "groups"), sites, strict=True):
@@ -101,7 +101,7 @@ def test_a_coin_toss_is_never_better(start: Start, server: Node, tmp_path: Path)
             "has trained on" in site.output,
             report["metrics"]["accuracy"] > 0.7,
         )
-        assert signs == (name == "rows",) * 3
+        assert not any(signs)
         assert "better" not in (kept / "report.txt").read_text()
         np.testing.assert_array_equal(
             np.load(kept / "best.npz")["w"], run.weights("best")["trainable/w"]
