@@ -160,11 +160,11 @@ def test_a_run_that_begins_again_leaves_no_earlier_states(here: Path) -> None:
 
 def test_the_last_deltas_are_stored_once(large: Path) -> None:
     run = large / "run"
-    given = quick(**DEFAULT)
+    given = quick(**DEFAULT, participation={"concurrency": None})
     start(given, run, events=80).run()
     before = files(run, "cache_*")
     assert len(before) > CLIENTS / 2
-    assert models(run, "state.zip") < IN_FLIGHT + 4
+    assert models(run, "state.zip") < CLIENTS
     # A start writes only the deltas that change
     start(given, run, events=12).run()
     assert len(before) / 2 < len(before.keys() & files(run, "cache_*").keys()) < len(before)

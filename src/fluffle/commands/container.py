@@ -35,7 +35,8 @@ _LIMITS = {
 
 def main(command: str = "--help", *words: str) -> int:
     """Returns the exit code of the command."""
-    if os.getuid() == 0:
+    # A service without a folder of the user's stays root, to write into new volumes.
+    if os.getuid() == 0 and (_RUNS.exists() or Path.cwd().is_mount()):
         _become_owner(_RUNS if _RUNS.exists() else Path())
     name = _numbered(command) if command in ("worker", "evaluator") else None
     # The page knows only its address inside the container.
