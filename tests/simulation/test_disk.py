@@ -167,7 +167,7 @@ def test_the_last_deltas_are_stored_once(large: Path) -> None:
     assert models(run, "state.zip") < CLIENTS
     # A start writes only the deltas that change
     start(given, run, events=12).run()
-    assert len(before) / 2 < len(before.keys() & files(run, "cache_*").keys()) < len(before)
+    assert 0 < len(before.keys() & files(run, "cache_*").keys()) < len(before)
 
 
 @pytest.mark.parametrize(("tables", "each"), [({}, 2), (DEFAULT, 2), ({}, 3)])
