@@ -176,6 +176,11 @@ class Rounds:
         run = self._run
         answered = run.buffer.held.clients
         if not run.experiment.has_grace:
+            # In a pool without devices, a slow turn usually shows a slow worker. It must not hold
+            # up a quorum that the experiment sets.
+            has_own_speeds = run.experiment.residents or run.experiment.simulates_devices
+            if self._is_on and len(self._workers) and not has_own_speeds:
+                return Round(has_quorum=True)
             return Round(True, self._behind(self._missing(now), now))
         if self.has_spares(now) and len(answered) >= run.experiment.in_flight:
             return Round(has_quorum=True)

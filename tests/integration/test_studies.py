@@ -57,8 +57,9 @@ def test_a_site_refuses_another_task_until_it_has_approved_it_and_after_it_has_w
     updates = [e for e in log if e["what"] == "sending" and e["type"] == "client-update"]
     assert status("third")["run_id"] not in {update["run_id"] for update in updates}
     assert [e["state"] for e in log if e["what"] == "decision"] == ["approved", "withdrawn"]
-    runs = [(e["task"], e.get("study")) for e in log if e["what"] == "run"]
-    assert runs == [("old.py:Ward", None), ("new.py:Ward", study), ("new.py:Ward", study)]
+    # The task writes into its data folder, so the site may read it again within a run
+    runs = {e["run_id"]: (e["task"], e.get("study")) for e in log if e["what"] == "run"}
+    assert [*runs.values()] == [("old.py:Ward", None), *2 * [("new.py:Ward", study)]]
 
 
 def test_a_site_without_a_task_waits_for_its_approval(wards: Federation) -> None:
