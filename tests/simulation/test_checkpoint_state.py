@@ -41,7 +41,7 @@ NOT_SAVED = {
         _has_rejected _has_user_strategy _new_states _older _on_locked _rejections _replica
         _is_endless""",
     "Archive": "_durable _epoch _file _folder _segments _size",
-    "Coordinator": "experiment run plan plugins liveness roster rest",
+    "Coordinator": "why_not_from_sites experiment run plan plugins liveness roster rest",
     "RunState": "experiment strategy stamp plan is_masked rest has_evaluator",
     "ModelPublisher": "",
     "Attempts": "",
@@ -49,7 +49,7 @@ NOT_SAVED = {
     # The data of a simulation never change.
     "EvaluationHandler": "site_means _strategy_listens _compared_from _evaluated",
     "RunEnd": "_is_shortened",
-    "InitialVersion": "_failed_workers _asks_sites",
+    "InitialVersion": "_why_not_from_sites _failed_workers _asks_sites",
     # A simulation has no workers.
     "Workers": "_workers _return_until _train_s _transfers_s",
     "Dispatcher": """adds_noise finished look_at queue _experiment _is_cohort _may_speculate
