@@ -248,6 +248,11 @@ class Settings(Table):
         return self.devices not in (None, DevicesTable()) or any(self.participation.pause_s)
 
     @property
+    def has_own_speeds(self) -> bool:
+        """Whether a slow turn shows a slow client. In a plain pool, it shows a slow worker."""
+        return bool(self.residents) or self.simulates_devices
+
+    @property
     def in_flight(self) -> int:
         """How many clients can train at the same time: simulated ones and sites together."""
         return self.concurrency + len(self.residents)

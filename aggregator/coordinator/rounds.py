@@ -42,10 +42,10 @@ _RECENT = 100
 _CHANGE = 1 / 32
 
 
-class Round(NamedTuple):
-    """The state of the open round."""
+class Quorum(NamedTuple):
+    """Whether the open round has its quorum, and for whom it waits."""
 
-    has_quorum: bool
+    is_reached: bool
     wait: Wait | None = None
 
 
@@ -135,7 +135,7 @@ class Rounds:
         if is_site(name) and not is_fresh:
             self._began[name] = now  # a newer version is in its mailbox
 
-    def state(self, is_triggered: bool, now: float) -> Round:
+    def state(self, is_triggered: bool, now: float) -> Quorum:
         """is_triggered: whether the buffer satisfies the experiment's trigger."""
         run = self._run
         if run.experiment.has_grace:
@@ -144,9 +144,9 @@ class Rounds:
             if run.experiment.task.clients and not self._recent_s and now < run.timers.deadline:
                 least = run.experiment.in_flight  # after a restart, the others get new turns first
             if len(held.clients) < least or held.updates < run.experiment.min_updates:
-                return Round(has_quorum=False)
+                return Quorum(is_reached=False)
         elif not (self._judged or (is_triggered and self._stragglers.looks_at(run.version))):
-            return Round(is_triggered)  # a user's trigger need not fire again after a wait
+            return Quorum(is_triggered)  # a user's trigger need not fire again after a wait
         roster = run.turns.roster
         at_work = sum(len(roster.among(state)) for state in ("asked", "working", "new"))
         if self._judged is not None:
@@ -154,9 +154,9 @@ class Rounds:
             wait = Wait._make(stored)
             is_alike = abs(at_work - before) + 1 < _CHANGE * len(wait.clients)
             if is_alike and now < wait.until and not self.has_spares(now):
-                return Round(has_quorum, wait)
+                return Quorum(has_quorum, wait)
         found = self._judge(now)
-        self._judged = None if found.wait is None else (at_work, found.has_quorum, (*found.wait,))
+        self._judged = None if found.wait is None else (at_work, found.is_reached, (*found.wait,))
         return found
 
     def has_spares(self, now: float) -> bool:
@@ -172,26 +172,24 @@ class Rounds:
             and not experiment.may_have_epsilon  # a further training costs privacy
         )
 
-    def _judge(self, now: float) -> Round:
+    def _judge(self, now: float) -> Quorum:
         run = self._run
         answered = run.buffer.held.clients
         if not run.experiment.has_grace:
-            # In a pool without devices, a slow turn usually shows a slow worker. It must not hold
-            # up a quorum that the experiment sets.
-            has_own_speeds = run.experiment.residents or run.experiment.simulates_devices
-            if self._is_on and len(self._workers) and not has_own_speeds:
-                return Round(has_quorum=True)
-            return Round(True, self._behind(self._missing(now), now))
+            # A slow worker must not hold up a quorum that the experiment sets.
+            if self._is_on and len(self._workers) and not run.experiment.has_own_speeds:
+                return Quorum(is_reached=True)
+            return Quorum(True, self._behind(self._missing(now), now))
         if self.has_spares(now) and len(answered) >= run.experiment.in_flight:
-            return Round(has_quorum=True)
+            return Quorum(is_reached=True)
         missing = self._missing(now)
         examples = self._stragglers.examples
         there = fsum(map(examples, answered))
         others = fsum(examples(one.name) for one in missing if one.name not in answered)
         if missing and (there < others or not self._has_fresh or self._has_queue(now)):
             until = min(one.present_until for one in missing)
-            return Round(False, _wait_for(missing, until))
-        return Round(True, self._grace(missing, there, now) or self._behind(missing, now))
+            return Quorum(False, _wait_for(missing, until))
+        return Quorum(True, self._grace(missing, there, now) or self._behind(missing, now))
 
     def _grace(self, missing: list[_Missing], there: float, now: float) -> Wait | None:
         """there: the examples that have answered."""

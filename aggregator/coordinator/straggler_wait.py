@@ -58,7 +58,7 @@ def _has_pace(experiment: Experiment) -> bool:
         and (participation.mode, participation.selection) == ("concurrent", UNIFORM)
         and experiment.aggregation.quorum is None
         and experiment.privacy is None
-        and (bool(experiment.residents) or experiment.devices is not None)
+        and experiment.has_own_speeds
         and experiment.everybody <= 500
     )
 
@@ -137,5 +137,5 @@ class StragglerWait:
         return self._sum() / len(self._examples) if self._examples else 1.0
 
     def _sum(self) -> int:
-        count, total = self._total
+        count, total = self._total  # a stored checkpoint may have the sizes without their sum
         return total if count == len(self._examples) else sum(self._examples.values())

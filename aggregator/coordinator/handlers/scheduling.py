@@ -13,7 +13,7 @@ from fluffle.aggregator.coordinator.handlers.partial_checkpoints import PartialC
 from fluffle.aggregator.coordinator.handlers.publishing import ModelPublisher
 from fluffle.aggregator.coordinator.handlers.run_end import RunEnd
 from fluffle.aggregator.coordinator.handlers.updates import UpdateHandler
-from fluffle.aggregator.coordinator.rounds import Round, Rounds
+from fluffle.aggregator.coordinator.rounds import Quorum, Rounds
 from fluffle.aggregator.coordinator.run_state import RunState
 from fluffle.aggregator.coordinator.straggler_wait import StragglerWait
 from fluffle.aggregator.coordinator.turn_orders import ordered_retries, ordered_turns
@@ -109,13 +109,13 @@ class RunScheduler:
             own = min(own, self._dispatcher.look_at)
         return CallAt(min(own, self._versions.due_at()))
 
-    def _decide(self, pool: Outlook, state: Round, now: float) -> Decision:
+    def _decide(self, pool: Outlook, state: Quorum, now: float) -> Decision:
         run = self._run
         held = run.buffer.held
         situation = Situation(
             updates=held.updates,
             answered=held.clients,
-            is_full=state.has_quorum,
+            is_full=state.is_reached,
             deadline=run.timers.deadline,
             roster=run.turns.roster,
             pool=pool,

@@ -216,6 +216,11 @@ def buffered(state: State, name: str) -> float:
     return float(state[f"buffer/{name}"].item())
 
 
+def sums_of(state: State) -> Tensors:
+    """For each tensor, returns the sum of all updates in the buffer."""
+    return {key.removeprefix(_SUM): a for key, a in state.items() if key.startswith(_SUM)}
+
+
 def sum_of(state: State, key: str, part: slice) -> Sum:
     """For one tensor, returns a slice of the sum of all updates in the buffer, as a flat array."""
     return np.asarray(state[_SUM + key], np.float64).reshape(-1)[part]

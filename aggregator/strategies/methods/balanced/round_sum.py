@@ -18,13 +18,12 @@ from fluffle.aggregator.strategies.arithmetic.state_operations import (
     note_stalenesses,
     stalenesses_of,
     sum_of,
+    sums_of,
 )
 from fluffle.aggregator.strategies.arithmetic.trajectory import part_ahead, sample
 from fluffle.aggregator.strategies.base import State, model_of
 from fluffle.aggregator.strategies.methods.balanced.round_step import Mean, Round, weight_for
 from fluffle.schemas import ClientUpdate
-
-_SUM = "buffer/sum/"
 
 
 def add_to_sum(
@@ -56,7 +55,7 @@ def step_by_sum(state: State, rate: float, share: float) -> State:
     turnout = before.turnout + buffered(state, "weight")
     weight = weight_for((now.lag_of(staleness), 1.0) for staleness in stalenesses)
     divisor = (max(turnout, before.usual_turnout) or 1.0) / weight
-    sums = {key.removeprefix(_SUM): a for key, a in state.items() if key.startswith(_SUM)}
+    sums = sums_of(state)
     mean = Mean(
         lambda key, part: sum_of(state, key, part) / divisor,
         sample(sums, sums) / divisor,

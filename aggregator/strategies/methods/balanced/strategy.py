@@ -149,5 +149,5 @@ class BalancedParameters(Parameters):
             self.server_learning_rate,
             by_examples,
             is_split=not (experiment.has_grace and experiment.awaits_trainings),
-            share=experiment.concurrency / (experiment.task.clients or 1) or 1.0,
+            share=experiment.in_flight / max(1, experiment.everybody),
         )
