@@ -8,6 +8,8 @@ from typing import Annotated
 import typer
 
 from fluffle.base.errors import UserError
+from fluffle.base.imports import gc_disabled
+from fluffle.base.logs import redirect_logs, to_stderr
 from fluffle.commands import options
 
 
@@ -34,9 +36,9 @@ def report(
         raise UserError(f"--target {target}: an accuracy must be above 0 and at most 1")
     if price is not None and not price < float("inf"):
         raise UserError(f"--price {price}: the price must be a finite number")
-    from fluffle.base.logs import redirect_logs, to_stderr
-    from fluffle.report import entry_points
-    from fluffle.sweeps.results import planned_folders, run_folders
+    with gc_disabled():
+        from fluffle.report import entry_points
+        from fluffle.sweeps.results import planned_folders, run_folders
 
     context.with_resource(redirect_logs(to_stderr))
     folder = folders[0] if len(folders) == 1 else folders[0].resolve().parent

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from fluffle.base.errors import requires_extra
+from fluffle.base.imports import gc_disabled
 from fluffle.base.logs import warn
 from fluffle.results.result_scope import comparison_caveats
 from fluffle.schemas import UserError
@@ -25,7 +26,7 @@ def plot(folders: Sequence[Path], metric: str | None, by: str) -> Figure:
     """Returns a figure with a metric of these runs as curves."""
     if by not in BY:
         raise UserError(f"by={by!r}: choose {', '.join(BY)}")
-    with requires_extra("report", "Figures need {}"):
+    with requires_extra("report", "Figures need {}"), gc_disabled():
         from fluffle.report.curves import one_metric
         from fluffle.report.run_data import read_compared
         from fluffle.report.significance_tests import curve_of, main_curve
@@ -42,7 +43,7 @@ def report(
     names: Sequence[str] = (),
 ) -> Path:  # fmt: skip
     """Write the report and its figures; returns the page's path."""
-    with requires_extra("report", "Figures need {}"):
+    with requires_extra("report", "Figures need {}"), gc_disabled():
         from fluffle.report.page import write_report
     place = out or folders[0] / "report"
     return write_report(folders, place, target=target, price=price, names=names)

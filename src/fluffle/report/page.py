@@ -16,7 +16,6 @@ from fluffle.base.logs import warn
 from fluffle.base.output_files import check_own_file, explain_os_errors
 from fluffle.monitor.machine_table import machine_table, machine_warnings
 from fluffle.monitor.site_table import site_table
-from fluffle.organiser.patient_table.table import PatientTable
 from fluffle.organiser.study_table.columns_and_caption import tables_of
 from fluffle.organiser.study_table.model_selection import FINDINGS, choices_among
 from fluffle.organiser.study_table.rows import StudyResult
@@ -103,6 +102,9 @@ def _studies(folders: Sequence[Path]) -> list[StudyResult]:
 
 
 def _study_part(result: StudyResult, out: Path) -> dict[str, object]:
+    # It imports a site's code and the broker's, which other reports do not need.
+    from fluffle.organiser.patient_table.table import PatientTable
+
     return {
         "patients": PatientTable(result.choice),
         "tables": tables_of(result),
