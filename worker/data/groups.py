@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from typing import Any
+from functools import lru_cache
+from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -24,6 +25,23 @@ _LARGER = 3
 MERGED = "count as one patient"
 
 
+class _Numbering(NamedTuple):
+    """The different cells of a column of groups, and the names that they spell. Both are sorted."""
+
+    spellings: Array
+    names: Array
+    #: The place of each example's spelling, and of each spelling's name.
+    spelling_of: Array
+    name_of: Array
+    #: Which names stand for a missing value.
+    is_gap: Array
+
+    @property
+    def places(self) -> Array:
+        """The place of each example's name."""
+        return np.take(self.name_of, self.spelling_of)
+
+
 def qualify_groups(groups: Array, owners: Array, clients: Sequence[str]) -> Array:
     """Returns names that differ between the clients."""
     whose = np.take(clients, owners) if clients else np.asarray(owners, np.str_)
@@ -39,13 +57,12 @@ def numbered_groups(groups: Array) -> tuple[Array, Array]:
     """Returns the groups' names, and each example's place among them. ``007``, ``7`` and ``7.0``
     are one name, because a spreadsheet turns one into the other.
     """
-    names, places = _numbered(groups)
-    is_gap = np.array([own_name(name) in _NO_NAMES for name in names.tolist()], bool)
-    if is_gap.any():
-        row = np.argmax(is_gap[places])
+    numbering = _numbered(groups)
+    if numbering.is_gap.any():
+        row = np.argmax(numbering.is_gap[numbering.places])
         cell = own_name(str(groups[row]))
         raise UserError(f"example {row + 1:,} has no group, but {cell!r}. {_remedy(cell)}.")
-    return names, places
+    return numbering.names, numbering.places
 
 
 def names_a_group(name: str) -> bool:
@@ -53,24 +70,36 @@ def names_a_group(name: str) -> bool:
     return spelling_key(own_name(name)) not in _NO_NAMES
 
 
-def _numbered(groups: Array) -> tuple[Array, Array]:
-    spellings, rows = np.unique(groups.astype(np.str_), return_inverse=True)
+def _numbered(groups: Array) -> _Numbering:
+    cells = groups if groups.dtype.kind in "iuU" else groups.astype(np.str_)
+    return _numbered_cells(cells.tobytes(), cells.dtype)
+
+
+@lru_cache(maxsize=1)
+def _numbered_cells(content: bytes, dtype: np.dtype[Any]) -> _Numbering:
+    """A reader, a split and their warnings ask about the same column, one after the other. The key
+    is its content, because users may change the array in between.
+    """
+    cells = np.frombuffer(content, dtype).astype(np.str_, copy=False)
+    spellings, spelling_of = np.unique(cells, return_inverse=True)
     pieces = (spelling.rpartition(_WITHIN) for spelling in spellings.tolist())
     forms = [client + mark + spelling_key(name) for client, mark, name in pieces]
-    names, places = np.unique(forms, return_inverse=True)
-    return names, places[rows]
+    names, name_of = np.unique(forms, return_inverse=True)
+    is_gap = np.array([own_name(name) in _NO_NAMES for name in names.tolist()], bool)
+    return _Numbering(spellings, names, spelling_of, name_of, is_gap)
 
 
 def are_same(groups: Array, others: Array) -> bool:
     """Returns whether each example has the same name in both."""
     if groups is others:
         return True
-    return np.array_equal(np.take(*_numbered(groups)), np.take(*_numbered(others)))
+    first, second = _numbered(groups), _numbered(others)
+    return np.array_equal(first.names[first.places], second.names[second.places])
 
 
 def count_groups(groups: Array) -> int:
     """Returns the number of groups, however their names are spelt."""
-    return len(_numbered(groups)[0])
+    return len(_numbered(groups).names)
 
 
 def count_common(groups: Array, others: Array) -> int:
@@ -83,7 +112,7 @@ def count_common(groups: Array, others: Array) -> int:
 
 def missing_group_warnings(groups: Array) -> Iterator[str]:
     """Yields a warning for each name that may stand for a missing value, such as #N/A."""
-    for cell in np.unique(groups.astype(np.str_)).tolist():
+    for cell in _numbered(groups).spellings.tolist():
         if may_be_missing(cell.strip()):
             yield f"{cell} is read as a group. Does such an example have none? {_remedy(cell)}"
 
@@ -93,10 +122,10 @@ def merged_group_warnings(groups: Array) -> Iterator[str]:
 
     They stay one group: as two, a single person would have twice the effect that DP-SGD allows.
     """
-    spellings = np.unique(groups.astype(np.str_))
-    places = _numbered(spellings)[1]
-    if len(merged := np.flatnonzero(np.bincount(places) > 1)):
-        first, second, *_ = map(own_name, spellings[places == merged[0]].tolist())
+    numbering = _numbered(groups)
+    if len(merged := np.flatnonzero(np.bincount(numbering.name_of) > 1)):
+        spellings = numbering.spellings[numbering.name_of == merged[0]]
+        first, second, *_ = map(own_name, spellings.tolist())
         more = f" ({len(merged):,} patients have several spellings)" if len(merged) > 1 else ""
         yield (
             f"{first!r} and {second!r} {MERGED}{more}. If this is right, use one spelling. "
@@ -107,12 +136,13 @@ def merged_group_warnings(groups: Array) -> Iterator[str]:
 
 def group_size_warnings(groups: Array) -> Iterator[str]:
     """Yields a warning if the largest group may be the examples that have no identifier."""
-    _, rows, counts = np.unique(_numbered(groups)[1], return_index=True, return_counts=True)
-    if len(rows) < _MANY:
+    places = _numbered(groups).places
+    counts = np.bincount(places)
+    if len(counts) < _MANY:
         return
     second, largest = np.sort(counts)[-2:]
     if largest > max(_MANY, _LARGER * second):
-        cell = own_name(str(groups[rows[counts.argmax()]]))
+        cell = own_name(str(groups[np.argmax(places == counts.argmax())]))
         yield (
             f"the group {cell!r} has {largest:,} examples, and no other has more than {second:,}. "
             f"Is it the cell of an example without a group? {_remedy(cell)}"
@@ -121,9 +151,11 @@ def group_size_warnings(groups: Array) -> Iterator[str]:
 
 def shared_group_warnings(groups: Array, owners: Array) -> Iterator[str]:
     """Yields a warning if several clients have the same name of a group."""
-    _, places = _numbered(groups)
-    pairs = np.unique(np.column_stack([places, owners]), axis=0)
-    if shared := (np.unique(pairs[:, 0], return_counts=True)[1] > 1).sum():
+    places = _numbered(groups).places
+    # Each name gets the owner of one of its examples.
+    owner_of = np.zeros(len(places), owners.dtype)
+    owner_of[places] = owners
+    if shared := len(np.unique(places[owners != owner_of[places]])):
         yield (
             f"several clients have the same names of groups ({shared:,}), and each name counts as "
             "one group. If each client numbers its own, give the reader or ClientData "

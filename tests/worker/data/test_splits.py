@@ -52,6 +52,18 @@ def test_no_patient_changes_sides_when_rows_are_added_deleted_or_sorted(seed: in
             assert {sides.setdefault(patient, side) for patient in x[:, 0]} == {side}
 
 
+@pytest.mark.parametrize("dtype", [int, float, str, object])
+def test_groups_that_change_in_their_array_are_split_by_their_new_names(dtype: Any) -> None:
+    rows = np.arange(100, 300)
+    data = fl.ClientData(rows[:, None], rows)
+    held_out = {*data.split(test=0.5, groups=rows)[1].y.tolist()}
+    groups = rows.astype(dtype)
+    data.split(test=0.5, groups=groups)
+    groups[:] = groups[::-1].copy()
+    _, test = data.split(test=0.5, groups=groups)
+    assert {*(399 - test.y).tolist()} == held_out
+
+
 def test_the_side_of_a_name_is_the_same_in_every_release() -> None:
     names = [f"p{number}" for number in range(200)]
     _, test = fl.ClientData(np.arange(200), np.zeros(200)).split(0.25, 7, groups=names)

@@ -69,8 +69,10 @@ def read_text(
         return read_lines(source, text, Layout(given, marks))
     if source.lower().endswith(".tsv"):  # a folder may also have .csv files
         marks.append("\t")
-    among = partial(header, wanted=wanted) if given is None else partial(_first_row, given=given)
-    mark, found = find_header(text, marks, among)
+    if given is None:
+        mark, found = _header_with(wanted, text, marks)
+    else:
+        mark, found = find_header(text, marks, partial(_first_row, given=given))
     if reads_by_patient() and found.fits:
         return read_lines(source, text, layout_of(text, mark, found))
     has_undecoded = encoding is None and UNDECODED.encode() in text
@@ -106,6 +108,14 @@ def _decoded(source: str, data: bytes, encoding: str | None) -> str:
         raise UserError(f"{source}: {error}. Omit encoding=, or name another one.") from None
 
 
+def _header_with(wanted: Sequence[str], text: bytes, marks: Sequence[str]) -> tuple[str, Header]:
+    """Returns the delimiter and the header. It tries the first record alone, because the search
+    with each wrong delimiter takes longer than reading a small file.
+    """
+    mark, found = find_header(text, marks, lambda all_: header(itertools.islice(all_, 1), wanted))
+    return (mark, found) if found.fits else find_header(text, marks, partial(header, wanted=wanted))
+
+
 def _first_row(records: Iterator[list[str]], given: Sequence[str]) -> Header:
     """Returns the cells of the first row, and whether the given names fit them."""
     filled = (row for row in records if any(row) and not row[0].lstrip().startswith("#"))
@@ -119,7 +129,7 @@ def _check_header(
 ) -> None:
     """Raises: UserError if these names are no header, or are separated by another character."""
     if delimiter is not None:
-        other, found = find_header(text, DELIMITERS, partial(header, wanted=wanted))
+        other, found = _header_with(wanted, text, DELIMITERS)
         if found.fits:
             raise UserError(
                 f"the columns of {source} are separated by {other!r}, not by {delimiter!r}. "
@@ -201,7 +211,7 @@ def _table(source: str, text: bytes, place: int, delimiter: str, given: list[str
     left_out["line above the header"] = above
     # If commas separate the cells, the decimal mark is a point.
     mark = "." if delimiter == "," else None
-    texts = [*map(_without_formula, table.columns)]
+    texts = [*map(_without_formula, table.columns)] if b'="' in text else table.columns
     return Sheet(names, texts, where, left_out, mark, blank_lines=blank_lines, delimiter=delimiter)
 
 

@@ -36,8 +36,7 @@ def regex_mask(column: ArrowColumn, pattern: str) -> NDArray[np.bool_]:
 
 def has_codes(column: ArrowColumn) -> bool:
     """Returns whether any cell is a whole number that begins with a zero."""
-    with_zero = column.filter(compute.match_substring(column, "0"))
-    return bool(regex_mask(with_zero, r"^\s*0[0-9]+\s*$").any())
+    return bool(compute.any(compute.match_substring_regex(column, r"^\s*0[0-9]+\s*$")).as_py())
 
 
 def cells_of(column: ArrowColumn, rows: NDArray[np.int64]) -> ArrowColumn:

@@ -147,26 +147,26 @@ class ColumnReader:
 
     def identifiers(self, kind: str) -> NDArray[np.str_]:
         """Returns each row's client, group or time as the file spells them."""
-        names = self._names()
-        for name in np.unique(names).tolist():
-            if SHORTENED.fullmatch(name):
-                self._refuse(
-                    int(np.argmax(names == name)),
-                    f"a program saved this long number as {name}, so several {kind}s may now have "
-                    f"the same name. Export the column as text, or name another column in {kind}=.",
-                )
+        words, rows = self._coded_names()
+        names: NDArray[np.str_] = np.array(words, np.str_)[rows]
+        if name := min(filter(SHORTENED.fullmatch, words), default=None):
+            self._refuse(
+                int(np.argmax(names == name)),
+                f"a program saved this long number as {name}, so several {kind}s may now have "
+                f"the same name. Export the column as text, or name another column in {kind}=.",
+            )
         return names
 
     @cached_property
     def _cells(self) -> ArrowColumn:
         """The cells. Raises: UserError if a column of numbers has an empty cell."""
         column = arrow_columns.cells_of(self._sheet.columns[self._place], self._rows)
-        if arrow_columns.is_text(column):
-            return column.fill_null("")
-        if column.null_count:
+        if not column.null_count:
+            return column
+        if not arrow_columns.is_text(column):
             row = int(np.flatnonzero(column.is_null().to_numpy())[0])
             self._refuse(row, self._remedies.missing(""))
-        return column
+        return column.fill_null("")
 
     @cached_property
     def trimmed(self) -> ArrowColumn:

@@ -44,7 +44,7 @@ def example_rows(sheet: Sheet, keep_totals: bool) -> tuple[NDArray[np.int64], di
         sheet.doubts.append(f"{sheet.place(int(heads[0]))} equals the header, and is read as a row")
         heads = heads[:0]
     if len(heads):
-        rows = np.setdiff1d(rows, heads)
+        rows = np.setdiff1d(rows, heads, assume_unique=True)
     first = _cells(sheet, rows[0]) if len(rows) else []
     units = int(_is_units(first))
     rows = rows[units:]
@@ -59,7 +59,7 @@ def example_rows(sheet: Sheet, keep_totals: bool) -> tuple[NDArray[np.int64], di
     if keep_totals or not len(rows):
         return rows, left_out
     groups = _subtotals(sheet, rows)
-    rows = np.setdiff1d(rows, groups)
+    rows = np.setdiff1d(rows, groups, assume_unique=True)
     totals = _statistics(sheet, rows) or int(len(rows) > 1 and _is_total(sheet, rows))
     left_out["total row"] = totals + len(groups)
     return rows[: len(rows) - totals], left_out

@@ -57,10 +57,9 @@ def _is_empty(sheet: Sheet, place: int) -> bool:
     if place in sheet.uncomputed:
         return False
     column = sheet.columns[place]
-    return bool(
-        arrow_columns.exact_text_mask(column[:1], "").all()
-        and arrow_columns.exact_text_mask(column, "").all()
-    )
+    if arrow_columns.texts(column[:1])[0].strip() not in ("", "nan"):
+        return False
+    return bool(arrow_columns.exact_text_mask(column, "").all())
 
 
 def _kind_of_index(table: FileTable, place: int) -> str:
