@@ -67,13 +67,15 @@ class SlotProcesses:
     serve only this plan. Thread-safe.
     """
 
-    def __init__(self, count: int, serves_evaluator: bool = False) -> None:
+    def __init__(self, count: int, serves_evaluator: bool = False, delay_s: float = 0.0) -> None:
         """count: the most processes. With 1, the slots train in this process.
         serves_evaluator: whether the run's evaluator uses ``evaluators_trainer``. If not, it may
             need room on the GPU.
+        delay_s: as in ``RemoteExecutor``. The slots train in this process until another answers.
         """
         self._count = count
         self._serves_evaluator = serves_evaluator
+        self._delay_s = delay_s
         self._reports = JobReports()
         self._here = PlanCache(make_slot_trainer)
         self._turn_here = threading.Lock()
@@ -84,6 +86,8 @@ class SlotProcesses:
         self._base: _Base | None = None
         #: None if the slots must train this plan themselves.
         self._executor: RemoteExecutor | None = None
+        #: The first answer of processes that start with a delay.
+        self._awaited: Future[int] | None = None
 
     @property
     def devices(self) -> frozenset[str]:
@@ -107,6 +111,8 @@ class SlotProcesses:
         """As ``LocalTrainer.train``. Returns None if this process must do the training."""
         if stop():
             raise TrainingStopped  # start no processes for a run that has just ended
+        if trained := self._train_meanwhile(plan, base, job, stop):
+            return trained
         # A process that trains reads no messages, so it looks for this file.
         stop_file = Path(tempfile.gettempdir(), f"fluffle-stop-{secrets.token_hex(16)}")
         step_file = Path(tempfile.gettempdir(), f"fluffle-steps-{secrets.token_hex(16)}")
@@ -164,23 +170,36 @@ class SlotProcesses:
         """
         if self._is_abandoned:  # a training that hangs may hold the locks
             return
-        with self._lock:
+        with self._lock, self._turn_here:
             self._end()
-        with self._turn_here:
             self._here.clear()
+
+    def _train_meanwhile(
+        self, plan: Plan, base: Tensors, job: Job, stop: Stop
+    ) -> TrainingResult | None:
+        """Train here while no process is ready. Returns None as soon as one is, so that the other
+        slots do not wait for the end of a long training.
+        """
+        with self._lock:
+            self._serve(plan, base)
+            awaited = self._awaited
+        if awaited is None or awaited.done():
+            return None
+        try:
+            return SharedTrainer(plan, self).train(base, job, lambda: stop() or awaited.done())
+        except TrainingStopped:
+            if stop() or self._is_abandoned:
+                raise
+            return None
 
     def _submit(
         self, plan: Plan, tensors: Tensors, train: Callable[[_Base, Trainers], TrainingResult]
     ) -> Future[JobReport[TrainingResult]] | None:
         with self._lock:
-            if self._base is None or self._base.plan != plan:
-                self._end()
-                self._start(plan)
-            if self._base is None or self._base.tensors is not tensors:
-                self._base = _Base(plan, tensors)
+            base = self._serve(plan, tensors)
             if self._executor is None:
                 return None
-            return self._executor.submit(run_job, partial(train, self._base))
+            return self._executor.submit(run_job, partial(train, base))
 
     def _evaluate_on_gpu(self, plan: Plan, weights: Tensors, scope: Scope) -> _Measured | None:
         with self._lock:  # processes must not start while this one takes its room on the GPU
@@ -205,8 +224,18 @@ class SlotProcesses:
 
     # ---- with the lock
 
+    def _serve(self, plan: Plan, tensors: Tensors) -> _Base:
+        if self._base is None or self._base.plan != plan:
+            self._end()
+            self._start(plan)
+        if self._base is None or self._base.tensors is not tensors:
+            self._base = _Base(plan, tensors)
+        return self._base
+
     def _start(self, plan: Plan) -> None:
-        """Start the processes, and wait for the first. Raises: UserError for a faulty task."""
+        """Start the processes. Without a delay, wait for the first. Raises: UserError for a faulty
+        task.
+        """
         with self._turn_here:
             weights = spec(self._here.of(plan).initial())  # this process reports a task's mistakes
             self._here.clear()
@@ -226,7 +255,10 @@ class SlotProcesses:
             )
         except UserError as error:
             warn_no_processes(error)
-        if self._is_responsive():
+        if self._executor is not None and self._delay_s:
+            self._executor.delay_s = self._delay_s
+            self._awaited = self._executor.submit(os.getpid)
+        elif self._is_responsive():
             _log.info(f"The slots train in {count} processes.")
 
     def _is_responsive(self) -> bool:
@@ -243,8 +275,9 @@ class SlotProcesses:
 
     def _end(self) -> None:
         if self._executor is not None:
-            self._executor.shutdown()
-        self._executor = None
+            are_unused = self._awaited is not None and not self._awaited.done()
+            self._executor.shutdown(cancel_futures=are_unused)
+        self._executor = self._awaited = None
         self._base = None
         self._reports.forget_warnings()
 

@@ -23,6 +23,9 @@ class RemoteExecutor(Executor):
     slots: int
     #: How many calls a process should have in reserve, so that it never waits for the next one.
     ahead: int
+    #: How many seconds after the first call the processes on this machine start. A caller that
+    #: works alone meanwhile may be done without them.
+    delay_s = 0.0
 
     def stop_waiting(self) -> None:
         """From now on, let calls fail whenever there is no process for them. A signal handler may

@@ -200,6 +200,7 @@ class ProcessExecutor(RemoteExecutor):
 
     def _watch(self) -> None:
         try:
+            wait([self._woken], self.delay_s)
             while not self._waker.closed:
                 while len(self._children) < self.slots:
                     self._start()

@@ -1,4 +1,4 @@
-"""How many processes a run starts if the user has not chosen the number of slots."""
+"""How many processes a run starts, and when, if the user has not chosen the number of slots."""
 
 from __future__ import annotations
 
@@ -9,6 +9,10 @@ from fluffle.runner.placement import Placement
 from fluffle.schemas import Experiment, Plan
 from fluffle.worker.engines.process_capacity import process_capacity
 from fluffle.worker.engines.registry import engine_for
+
+#: A process needs about this long to import its framework and to get the task. A run that trains
+#: alone for as long loses at most this time, and a shorter run starts no process.
+DELAY_S = 5.0
 
 
 def limit_processes(
@@ -21,6 +25,9 @@ def limit_processes(
     engine = engine_for(Plan.of(experiment, "delta", code=code))
     if not engine.needs_own_process or (clock == "virtual" and placement.workers):
         return placement
+    # On a GPU, this process would take the room of another one.
+    if placement.cluster is None and not placement.workers and engine.gpu_name() is None:
+        placement = replace(placement, delay_s=DELAY_S)
     if clock == "real" and not placement.workers:
         # The slots stay, because simulated devices wait in them. Their worker looks for room.
         return replace(placement, processes=min(placement.slots, experiment.concurrency))

@@ -45,6 +45,8 @@ class Placement:
     #: The most processes in which the slots of this process train under the real clock. Only some
     #: engines need processes. None: one for each core.
     processes: int | None = None
+    #: For how many seconds this process trains alone before it starts processes for its slots.
+    delay_s: float = 0.0
     #: The file with the machines that train instead of this one, over SSH.
     hosts: HostsFile | None = None
     #: When the command with these hosts began, in seconds since 1970.
@@ -152,12 +154,14 @@ class Placement:
         from fluffle.worker.services.slot_processes import warn_no_processes
 
         try:
-            return make_run_executor(run, self.slots, self.cluster)
+            executor = make_run_executor(run, self.slots, self.cluster)
         except UserError as error:
             if self.workers or self.cluster is not None:
                 raise
             warn_no_processes(error)
             return None
+        executor.delay_s = self.delay_s
+        return executor
 
     def connect(self, experiment: Experiment, node: Path, stack: ExitStack) -> tuple[Broker, str]:
         """Returns the broker and its URL ("" if embedded).

@@ -43,11 +43,13 @@ class WorkerThreads:
         evaluates: bool,
         states: ClientStates,
         processes: int | None = None,
+        delay_s: float = 0.0,
     ) -> None:
-        """processes: the most processes in which the slots train. Default: one for each core."""
+        """processes, delay_s: as in ``Placement``."""
         self._broker = broker
         self._slots = slots
-        self._processes = SlotProcesses(min(slots, processes or cores()), serves_evaluator=True)
+        count = min(slots, processes or cores())
+        self._processes = SlotProcesses(count, serves_evaluator=True, delay_s=delay_s)
         self._evaluates = evaluates
         self._states = states
         self._members: list[tuple[threading.Thread, WorkerService | EvaluatorService]] = []

@@ -15,6 +15,7 @@ as this call is full or the event loop waits.
 from __future__ import annotations
 
 import heapq
+import os
 import threading
 from collections.abc import Callable
 from concurrent.futures import Executor, Future, ThreadPoolExecutor
@@ -32,6 +33,7 @@ from fluffle.worker.services.job_slot import (
     open_slot,
     run_job,
 )
+from fluffle.worker.services.slot_processes import warn_no_processes
 
 T = TypeVar("T")
 #: Returns a job. The pool calls it only when the job begins, so that the jobs that wait hold no
@@ -75,13 +77,14 @@ class Pool:
         remote: RemoteExecutor | None = None,
     ) -> None:
         """remote: an executor whose processes are slots. Default: the slots are threads, and
-        each creates its own trainer with ``make_trainer``.
+        each creates its own trainer with ``make_trainer``. If the processes start with a delay,
+        one thread is the slot until the first of them answers.
         """
         threads = slots if remote is None else 1
         self._here = ThreadPoolExecutor(threads, "slot", open_slot, (make_trainer,))
         self._threads = threads
-        self._remote = remote
-        self._executor: Executor = remote or self._here
+        self._remote = None if remote is None or remote.delay_s else remote
+        self._executor: Executor = self._remote or self._here
         self._max_backlog = backlog
         #: The usual size of a result, once it is known.
         self.result_bytes = 0
@@ -109,6 +112,8 @@ class Pool:
         #: Set if the other processes are lost. The jobs then run in this process, so that the run
         #: can end its event and save a checkpoint.
         self.lost: Lost | None = None
+        if remote is not None and remote.delay_s:
+            remote.submit(os.getpid).add_done_callback(partial(self._spread, remote))
 
     @property
     def slots(self) -> int:
@@ -184,6 +189,16 @@ class Pool:
             self._by_due.clear()
             self._by_length.clear()
         self._here.shutdown(cancel_futures=True)
+
+    def _spread(self, remote: RemoteExecutor, first_answer: Future[int]) -> None:
+        if self._closed:
+            return
+        if error := first_answer.exception():
+            warn_no_processes(str(error))
+            return
+        with self._changed:
+            self._executor = self._remote = remote
+        self._hand_over()
 
     def _hand_over(self) -> None:
         """Start all jobs that may start now. Any thread may call this method."""
