@@ -1,8 +1,9 @@
-"""The containers as a centre, with a site that runs outside of them."""
+"""The containers as a centre, with a site outside of them or in its own container."""
 
 from __future__ import annotations
 
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -14,10 +15,13 @@ import pytest
 import yaml
 
 import fluffle
+from tests.browser import chromium
 from tests.cli import says
 from tests.compose.stack import Stack, free_port
 from tests.docs import example
-from tests.site.policies import write_policy
+from tests.integration.processes import wait_until
+from tests.site.page_driver import Person
+from tests.site.policies import turn_off_sandbox, write_policy
 from tests.site.table_task import TASK, write_patients
 from tests.site.training_process.harness import SANDBOX, lab, task_with
 
@@ -118,6 +122,71 @@ def test_a_site_is_invited_and_after_a_restart_of_the_broker_trains_over_tls(tmp
     # And the model has learnt from it, as the centre's evaluator measures
     assert stack.query("SELECT DISTINCT client FROM updates WHERE version > 0") == [("north",)]
     assert fluffle.load(stack.folder).accuracy > 0.9
+
+
+@contextmanager
+def page_in_container(site: Path) -> Iterator[str]:
+    """Starts the site, and its page with the manual's command. Yields the link."""
+
+    def docker(*words: str) -> str:
+        done = subprocess.run(["docker", *words], cwd=site, capture_output=True, text=True)
+        assert done.returncode == 0, done.stderr
+        return done.stdout
+
+    port = free_port()
+    command = example("docs/sites.md", "--publish").replace("8090:8090", f"{port}:8090")
+    _, compose, run, *words = command.split()
+    try:
+        docker("compose", "up", "--detach")
+        page = docker(compose, run, "--detach", *words).strip()
+        wait_until(lambda: "Ctrl-C" in docker("logs", page))
+        yield re.findall(r"http\S+", docker("logs", page))[0].replace(":8090", f":{port}")
+    finally:
+        docker("compose", "down", "--timeout", "1", "--remove-orphans")
+
+
+def test_a_person_approves_on_the_page_in_the_sites_container(tmp_path):
+    # Given a centre with a study, and a site in its container
+    centre, study, site = (tmp_path / name for name in ("centre", "study", "north"))
+    write_certificates(centre, tmp_path / "offline")
+    write_study(study, seed=0)
+    (study / "experiment.toml").write_text(EXPERIMENT)
+    stack = Stack(tmp_path, os.getuid(), os.getgid(), ["compose.centre.yaml"])
+    stack.configure(STUDY=study, CENTRE_FOLDER=centre, CENTRE_PORT=free_port())
+    try:
+        stack.compose("build", "aggregator", "evaluator", "worker", timeout_s=900.0)
+        stack.compose("up", "--detach", "aggregator", "evaluator")
+        organiser = ("run", "--rm", "--no-deps", "organiser")
+        broker = ("--broker", f"amqps://rabbitmq/%2F?server_name_indication={HOST}")
+        stack.compose(*organiser, "site", "invite", "north", "passwords", *broker, "--ca=ca.pem")
+        stack.compose(*organiser, "study", "propose", "/study/experiment.toml", "--purpose=Try it")
+        says("site", "init", centre / "north.invitation.json", site, "--service", "compose")
+        write_patients(tmp_path / "data", seed=1)
+        image = yaml.safe_load(stack.compose("config"))["services"]["worker"]["image"]
+        (site / ".env").write_text(f"DATA=../data\nIMAGE={image}\n")
+        network = {"default": {"name": f"{stack.name}_default", "external": True}}
+        (site / "compose.override.yaml").write_text(yaml.safe_dump({"networks": network}))
+
+        with page_in_container(site) as link, chromium(tmp_path) as browser:
+            ada = Person(browser)
+            browser.open(link)
+            # Then the page judges the container's sandbox, and takes the container's paths
+            ada.sees("No study can run at this site yet")
+            turn_off_sandbox(site)
+            ada.sees("WITHOUT the sandbox")
+            ada.sees("It waits for your decision")
+            ada.enters(data="data")
+            ada.decides("Approve", "Ada")
+            wait_until(lambda: ada.reads_beside("data") == "there is no data at /site/data")
+            ada.enters(data="/data")
+            ada.decides("Approve", "Ada")
+            ada.sees("approved by Ada")
+            # And the site in the other container trains
+            ada.clicks("Result")
+            stack.wait_for("the result", lambda: "The model is /site/models" in ada.reads())
+            assert "not connected" not in ada.reads()
+    finally:
+        stack.remove()
 
 
 def test_a_container_has_the_sandbox_only_with_the_manuals_options(lab, tmp_path):

@@ -241,7 +241,7 @@ def each_approves_once(reader: Reader, person: Person) -> None:
     person.sees("class Logistic(ArrayTask):")
     person.sees("The site waits for a run.")
     Path("west/mapping.toml").write_text('columns.creatinine.name = "Kreatinin"')
-    person.enters(data="data/west.csv")
+    person.enters(data="../data/west.csv")
     person.clicks("Check the table")
     person.sees("does not fit the study in age, sex, creatinine")
     assert shows(person.reads(), "If the unit")

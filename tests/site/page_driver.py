@@ -3,9 +3,15 @@
 from __future__ import annotations
 
 import json
+import threading
+from collections.abc import Iterator
 from dataclasses import dataclass
+from pathlib import Path
 
-from tests.browser import Browser
+import pytest
+
+from fluffle.site.page.server import SiteServer
+from tests.browser import Browser, chromium
 from tests.integration.processes import wait_until
 
 
@@ -15,6 +21,15 @@ class Person:
 
     def reads(self) -> str:
         return self.browser.evaluate("return document.body.innerText")
+
+    def reads_on_paper(self) -> str:
+        self.browser.command("Emulation.setEmulatedMedia", media="print")
+        text = self.reads()
+        self.browser.command("Emulation.setEmulatedMedia", media="")
+        return text
+
+    def reads_beside(self, field: str) -> str:
+        return self.browser.evaluate(f"return document.getElementById('{field}-fault').innerText")
 
     def sees(self, text: str) -> None:
         wait_until(lambda: text in self.reads())
@@ -35,3 +50,20 @@ class Person:
         self.clicks(f"{verb}…")
         self.enters(person=name, **fields)
         self.clicks(verb)
+
+
+@pytest.fixture
+def page(tasks: object) -> Iterator[SiteServer]:
+    """The page of the folder ``site``."""
+    server = SiteServer(Path("site"), 0)
+    thread = threading.Thread(target=server.serve)
+    thread.start()
+    yield server
+    server.end()
+    thread.join()
+
+
+@pytest.fixture
+def ada(page: SiteServer, tmp_path: Path) -> Iterator[Person]:
+    with chromium(tmp_path) as browser:
+        yield Person(browser)

@@ -58,6 +58,7 @@ def test_a_broken_file_or_a_new_category_gets_one_line(
     sides = shop.sides()
     (folder / "2.csv").write_text(HEADER + "a,200,1,2,3,4\n" + lines(range(201, 210)))
     wait_until(lambda: "keeps its earlier rows" in caplog.text)
+    wait_until(lambda: "keeps its earlier rows" in shop.service.activity)
     assert shop.sides() == sides
     for day in (2, 3):
         (folder / f"{day}.csv").write_text(
@@ -65,6 +66,7 @@ def test_a_broken_file_or_a_new_category_gets_one_line(
         )
         shop.news()
     kept(sides, shop.sides(), range(400))
+    assert "earlier rows" not in shop.service.activity
     assert caplog.text.count("keeps its earlier rows") == 1
     assert caplog.text.count("is none of the categories") == 1
 

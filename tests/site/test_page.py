@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import shutil
 import sqlite3
-import threading
 from contextlib import closing
 from http.client import HTTPConnection
 from pathlib import Path
@@ -14,8 +13,7 @@ import pytest
 
 from fluffle.schemas.study.assessment import Assessment, Findings
 from fluffle.site.audit_log import AuditLog
-from fluffle.site.page.endpoints import Question, answer
-from fluffle.site.page.server import SiteServer
+from fluffle.site.page.endpoints import page_state
 from fluffle.site.studies.store import StudyStore
 from fluffle.site.studies.withheld_errors import WithheldErrors
 from tests.browser import chromium
@@ -24,20 +22,12 @@ from tests.integration.processes import wait_until
 from tests.scans import IMAGE, MASK, PATIENT, write_site
 from tests.site.column_study import CODE, HEAT, ILL, MAPPING, SEX, proposed
 from tests.site.page_driver import Person
+from tests.site.page_driver import ada as ada
+from tests.site.page_driver import page as page
 from tests.site.policies import write_policy
 from tests.site.proposals import tasks as tasks
 
 MARKUP = "<img src=x onerror=document.title=1>"
-
-
-@pytest.fixture
-def page(tasks):
-    server = SiteServer(Path("site"), 0)
-    thread = threading.Thread(target=server.serve)
-    thread.start()
-    yield server
-    server.end()
-    thread.join()
 
 
 def decisions():
@@ -85,7 +75,7 @@ def test_a_person_decides_about_the_study_that_was_shown(page, tmp_path):
         assert ada.reads().count(MARKUP) == 4
         assert "not connected" in ada.reads()
         assert browser.evaluate("return [document.images.length, location.hash]") == [0, ""]
-        ada.enters(data="export.csv")
+        ada.enters(data="../export.csv")
         ada.decides("Approve", "Ada")
         ada.sees("does not fit the study in heat, sex")
         # Another proposal arrives while the confirmation is open
@@ -140,12 +130,6 @@ def test_a_person_decides_about_the_study_that_was_shown(page, tmp_path):
     assert not Path("has-run").exists()
 
 
-@pytest.fixture
-def ada(page, tmp_path):
-    with chromium(tmp_path) as browser:
-        yield Person(browser)
-
-
 @pytest.mark.slow
 def test_approve_again_starts_from_what_was_approved(page, ada):
     study = proposed().sha256
@@ -153,7 +137,7 @@ def test_approve_again_starts_from_what_was_approved(page, ada):
     Path("own.toml").write_text(MAPPING)
     ada.browser.open(page.link)
     ada.sees("It waits for your decision")
-    ada.enters(data="export.csv", mapping="own.toml")
+    ada.enters(data="../export.csv", mapping="../own.toml")
     ada.decides("Approve", "Ada", trainings="3", evaluations="2")
     ada.sees("approved by Ada")
     Path("own.toml").write_text(MAPPING.replace("1.8", "1.85"))
@@ -317,8 +301,8 @@ def test_the_report_of_a_sweep_is_short_and_keeps_apart_what_was_read(tasks):
     assert ("heat" in read, "heat" in left, "Geschlecht" in report) == (True, False, False)
     assert all(text in left for text in ("chosen models: 15", "number of patients", "srun"))
     assert len(report.splitlines()) < 50
-    shown = answer(Path("site"), Question(action="show", sha256=study, federation=""))
-    assert [len(table["rows"]) for table in shown["summaries"]] == [16]
+    shown = page_state(Path("site"))["study"]["results"][0]
+    assert [len(table["rows"]) for table in shown["tables"]] == [16]
 
 
 @pytest.mark.slow
@@ -330,7 +314,7 @@ def test_a_person_sees_slices_and_missing_files_before_any_code_runs(page, tmp_p
         ada = Person(browser)
         browser.open(page.link)
         ada.sees("1 for lesion")
-        ada.enters(data="data/a", mapping="data/a.toml")
+        ada.enters(data="../data/a", mapping="../data/a.toml")
         ada.clicks("Check the scans")
         ada.sees("5 of 7 patients")
         assert all(text in ada.reads() for text in (MARKUP, "hazela00", "lesion in red"))

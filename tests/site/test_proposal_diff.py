@@ -1,4 +1,4 @@
-"""A person sees what has changed since the study that the site has approved."""
+"""A person sees what has changed since an earlier version of a study."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from fluffle.schemas.study.allowed_variation import Variation
-from fluffle.schemas.study.proposals import Study
+from fluffle.schemas.study.proposals import State, Study
 from fluffle.site.studies.proposal_diff import with_changes
 from fluffle.site.studies.review import Review
 from fluffle.site.studies.store import StoredStudy
@@ -30,8 +30,8 @@ OTHER = {
 NOT_COMPARED = {"name", "study", "sha256", "received_at", "decision", "is_retracted"}
 
 
-def changes(new: StoredStudy, *others: StoredStudy) -> list[str]:
-    parts = with_changes(Review({}, {}, {}), new, [*others, new]).parts
+def changes(new: StoredStudy, old: StoredStudy) -> list[str]:
+    parts = with_changes(Review({}, {}, {}), new, [old]).parts
     return [line for lines in parts.values() for line in lines]
 
 
@@ -41,16 +41,12 @@ def test_a_changed_end_of_a_line_and_a_new_file_are_shown() -> None:
     assert lines[-4:] == [r"-# note\x0c", "+# note", " import os", "u.py: new"]
 
 
-def test_only_an_approved_study_of_the_same_name_is_compared() -> None:
-    others = kept({"t.py": "a = 1"}, "rejected"), kept({"t.py": "a = 2"}, "approved", "other")
-    assert changes(kept({"t.py": "a = 3"}), *others) == []
-
-
-def test_every_field_is_compared() -> None:
-    assert changes(changed(), changed("approved")) == ["none"]
+@pytest.mark.parametrize("state", ["approved", "rejected", "withdrawn", "waiting"])
+def test_every_field_is_compared(state: State) -> None:
+    assert changes(changed(), changed(state)) == ["none"]
     for name in {*Study.model_fields, *(one.name for one in fields(StoredStudy))} - NOT_COMPARED:
         value, text = OTHER[name]
-        assert text in str(changes(changed(**{name: value}), changed("approved")))
+        assert text in str(changes(changed(**{name: value}), changed(state)))
 
 
 @pytest.mark.parametrize(

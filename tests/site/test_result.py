@@ -13,6 +13,9 @@ import fluffle as fl
 from fluffle.site.gate.gate import Gate
 from fluffle.site.policy.rules import SitePolicy
 from fluffle.site.service.service import SiteService
+from fluffle.site.training_process.copy_model_files import copy_model
+from fluffle.site.training_process.process import Interrupted
+from fluffle.site.training_process.protocol import Save, Saved
 from fluffle.worker.tasks import registry
 from tests.aggregator.scripted_sites import SiteFederation
 from tests.site.in_process import in_process
@@ -44,6 +47,22 @@ class Overshoots(ArrayTask):
 def stored(folder: Path) -> tuple[float, dict]:
     with np.load(folder / "model.npz") as arrays:
         return float(arrays["w"][0]), json.loads((folder / "report.json").read_text())
+
+
+def test_an_interrupted_copy_leaves_the_earlier_model_and_its_report(tmp_path: Path) -> None:
+    earlier = {tmp_path / name: "earlier" for name in ("model.npz", "report.json")}
+    for file, text in earlier.items():
+        file.write_text(text)
+
+    def child_that_is_ended(request):
+        if not isinstance(request, Save):
+            raise Interrupted("the study is no longer approved")
+        return Saved(name="model.npz", sizes={"model.npz": 9}, columns=None, classes=None)
+
+    request = Save(weights={}, state=None, is_best=False)
+    with pytest.raises(Interrupted):
+        copy_model(child_that_is_ended, request, tmp_path, outdated=tmp_path / "report.json")
+    assert {file: file.read_text() for file in tmp_path.iterdir()} == earlier
 
 
 @pytest.mark.parametrize(("keys", "wanted"), [({"patience": 2}, 2), ({"versions": 5}, 5)])

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from fluffle.site.page.endpoints import Question, answer
+from fluffle.site.page.endpoints import page_state
 from fluffle.site.policy.rules import SitePolicy
 from fluffle.site.setup.invitation import Invitation
 from fluffle.site.studies.store import StudyStore
@@ -74,8 +74,8 @@ def test_nothing_is_approved_until_a_sandbox_can_start_or_is_turned_off(service)
     assert refusal("site", "check", "site", "--study", study.sha256) == line
     assert refusal("site", "approve", "site", study.sha256, "--data", "data") == line
     assert line in says("site", "studies", "site", study.sha256)
-    shown = answer(Path("site"), Question(action="show", sha256=study.sha256, federation="fluffle"))
-    assert shown["isolation"] == line
+    shown = page_state(Path("site"))
+    assert shown["warning"] == shown["study"]["isolation"] == line
     assert not StudyStore(Path("site")).decisions()
     turn_off_sandbox("site")
     approve(study)

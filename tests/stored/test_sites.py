@@ -10,6 +10,7 @@ import pytest
 
 import fluffle as fl
 from fluffle.organiser.studies.proposals import study_of
+from fluffle.site.page.endpoints import page_state
 from tests.site.policies import turn_off_sandbox
 from tests.site.training_process.harness import need_sandbox
 from tests.stored.checks import expected_of, of_release
@@ -40,6 +41,22 @@ def test_a_site_keeps_its_decisions_and_its_log(release: str, site: str) -> None
         assert (study["state"], study["sha256"]) == (before["state"], before["sha256"])
     audit = asked("audit", "verify", f"{site}/audit.jsonl")
     assert [audit["entries"], audit["head"]] == expected["audit"]
+
+
+@pytest.mark.parametrize(
+    ("release", "site"),
+    [("5e5d2ac1", "sites/north"), ("701c6068", "sites/west"), ("adc45d4e", "sites/east")],
+)
+def test_the_page_has_every_stored_run_even_after_a_withdrawal(site: str) -> None:
+    runs = [folder.name for folder in Path(site).glob("models/*")]
+    assert runs
+    shown = []
+    for one in page_state(Path(site))["studies"]:
+        if one["approved_versions"]:
+            assert fluffle("site", "withdraw", site, one["sha256"])[0] == 0
+        shown.append(page_state(Path(site), one["sha256"], one["federation"])["study"])
+    for part in ("results", "report"):
+        assert all(run in str([one[part] for one in shown]) for run in runs)
 
 
 @of_release("5e5d2ac1")

@@ -352,18 +352,19 @@ def _train_once(
     from fluffle.site.dry_run import check_packages, dry_run
     from fluffle.site.policy.description import describe_isolation
     from fluffle.site.studies.approval import find_study, studies_of
+    from fluffle.site.studies.site_state import SiteState
     from fluffle.site.studies.task_choice import own_source
     from fluffle.worker.files.study_columns.mapping_file import read_mapping
 
     folder = site.folder
     approved = None
     if study:
-        proposed = find_study(site, study, federation).kept
+        proposed = find_study(SiteState(site), study, federation).kept
         if proposed.approval is None:
             typer.echo(check_packages(site, policy, proposed))
         source, approved = site_studies.approved_source(site, study, federation)
         site = replace(site, task=source.task or "")
-    elif not site.task and studies_of(site):
+    elif not site.task and studies_of(SiteState(site)):
         raise UserError(
             f"To check an approved study, add --study HASH; fluffle site studies {folder} lists "
             f"the hashes. To check a task's file instead, name it in {folder / SITE}."

@@ -39,6 +39,7 @@ def page(
     folder: Folder,
     port: Annotated[int, typer.Option(min=0, max=65535)] = 8090,
     link: Annotated[bool, typer.Option("--link")] = False,
+    address: str = "127.0.0.1",
 ) -> None:
     """Serve the site's page, on which people decide about studies and see what has left.
 
@@ -46,6 +47,8 @@ def page(
 
     port: The port on this machine. 0: any free port.
     link: Only print the next link to the page that already runs on --port.
+    address: The address to listen on. In a container, use 0.0.0.0 and publish the port on
+        127.0.0.1.
     """
     with requires_extra("watch", "The page needs {}"):
         from fluffle.base.local_server import ADDRESS
@@ -58,7 +61,7 @@ def page(
     if link:
         typer.echo(Access(folder).link(f"http://{ADDRESS}:{port}"))
         return
-    server = SiteServer(folder, port)
+    server = SiteServer(folder, port, address)
     typer.echo(f"Open the page of {site.name} at {server.link}")
     again = ["fluffle", "site", "page", str(folder), "--port", server.url.rpartition(":")[2]]
     typer.echo(f"The link works once. For the next one, run: {shlex.join(again)} --link")
@@ -85,14 +88,13 @@ def studies(
         not, the exit code is 2.
     """
     from fluffle.base.output_files import check_output_file
-    from fluffle.site.studies.approval import Inputs, studies_of
+    from fluffle.site.studies.approval import Inputs
 
     if html is not None and (json or not study):
         raise UserError("--html writes one study. Give its hash, and leave out --json.")
     if (data or mapping or like) and (json or html or not (study and (data or like))):
         raise UserError("To check a table, give a hash and --data, without --json and --html.")
-    site = SiteFolder.read(folder)
-    found = [_find(folder, study, federation)] if study else studies_of(site, federation)
+    found = _chosen(folder, study, federation)
     if json:
         print_json({"studies": [_as_json(one) for one in found]})
     elif html is not None:
@@ -163,10 +165,7 @@ def report(
     """Show what has left the site for each study, who has approved it, and whether the audit log is
     intact. If it is not, the exit code is 2.
     """
-    from fluffle.site.studies.approval import studies_of
-
-    site = SiteFolder.read(folder)
-    found = [_find(folder, study, federation)] if study else studies_of(site, federation)
+    found = _chosen(folder, study, federation)
     pages = ["\n".join(one.report().lines()) for one in found]
     typer.echo("\n\n\n".join(pages) or "No study was proposed. See fluffle audit export.")
     for one in found:
@@ -233,27 +232,32 @@ def approved_source(
 
 def _find(folder: Path, digits: str, federation: str) -> SiteStudy:
     from fluffle.site.studies.approval import find_study
+    from fluffle.site.studies.site_state import SiteState
 
-    return find_study(SiteFolder.read(folder), digits, federation)
+    return find_study(SiteState(SiteFolder.read(folder)), digits, federation)
+
+
+def _chosen(folder: Path, digits: str, federation: str) -> list[SiteStudy]:
+    """Returns one study, or all without digits."""
+    from fluffle.site.studies.approval import studies_of
+    from fluffle.site.studies.site_state import SiteState
+
+    if digits:
+        return [_find(folder, digits, federation)]
+    return studies_of(SiteState(SiteFolder.read(folder)), federation)
 
 
 def _print_list(found: list[SiteStudy]) -> None:
     from fluffle.worker.tasks.task_hash_check import SHORT
 
     width = max(len(one.kept.study.name) for one in found)
-    readers = {one.federation: one for one in found}  # each log is read only once
     for one in found:
         kept = one.kept
-        usage = readers[one.federation].disclosures.usage
-        is_used_up = kept.decision and usage.objection(
-            kept.decision, "evaluations" if kept.only_validates else "trainings"
-        )
-        state = "used up" if is_used_up else kept.shown_state
         day = time.strftime("%Y-%m-%d", time.localtime(kept.received_at))
         about = f"{kept.study.name:{width}}  {printable(kept.study.purpose, 60)}"
         about += "  (only validates)" if kept.only_validates else ""
         where = f"  (federation {one.federation})" if len(one.site.federations) > 1 else ""
-        typer.echo(f"{kept.sha256[:SHORT]}  {state:9}  {day}  {about}{where}")
+        typer.echo(f"{kept.sha256[:SHORT]}  {one.state:9}  {day}  {about}{where}")
 
 
 def _show_progress(done: int, total: int) -> None:
@@ -294,7 +298,7 @@ def _as_json(found: SiteStudy) -> dict[str, object]:
     for part in ("settings", "promises") if kept.study.varies else ():
         terms = single_terms(study[part])
         study[part] = {key: text for key, text in terms.items() if key not in kept.study.varies}
-    earlier = found.earlier
+    earlier = next(iter(found.compared), None)
     amounts = {"trainings", "evaluations"}
     return {
         "sha256": kept.sha256,

@@ -2,20 +2,22 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import asdict
 from pathlib import Path
 from typing import Any, Literal
 
 from pydantic import BaseModel, Field
 
-from fluffle.base.errors import UserError, printable
+from fluffle.base.errors import UserError, describe, printable
 from fluffle.schemas.study.proposals import MAX_USES, Sha256
 from fluffle.schemas.tables.columns import has_files
 from fluffle.site.page.activity_file import activity_in
-from fluffle.site.page.results import SiteRunResults
-from fluffle.site.setup.folder import SiteFolder
+from fluffle.site.page.results import results_of
+from fluffle.site.setup.earlier import path_in
+from fluffle.site.setup.folder import SITE, SiteFolder
 from fluffle.site.studies import review as parts
 from fluffle.site.studies.approval import (
     BEFORE_RELEASE,
@@ -25,10 +27,11 @@ from fluffle.site.studies.approval import (
     find_study,
     studies_of,
 )
+from fluffle.site.studies.named_paths import BadPath
 from fluffle.site.studies.proposal_diff import CHANGED_FILES, CHANGES
 from fluffle.site.studies.review import column_cells, escape_unprintable
+from fluffle.site.studies.site_state import SiteState
 from fluffle.site.studies.withheld_errors import WithheldErrors
-from fluffle.tabular.json import as_json_object
 
 #: How the headings begin that the page shows at once. It folds the others away.
 _FIRST = (
@@ -49,7 +52,7 @@ _checks: dict[str, str] = {}
 class Question(BaseModel, extra="forbid"):
     """A request about the study with exactly the hash that the page has shown."""
 
-    action: Literal["show", "fit", "approve", "reject", "withdraw", "release"]
+    action: Literal["paths", "fit", "approve", "reject", "withdraw", "release"]
     sha256: Sha256
     federation: str
     data: str = ""
@@ -66,68 +69,113 @@ class Question(BaseModel, extra="forbid"):
     reason: str = ""
 
 
-def overview(folder: Path) -> dict[str, Any]:
-    """Returns the site's state, and its studies: first those that wait."""
-    site = SiteFolder.read(folder)
+def page_state(folder: Path, sha256: str = "", federation: str = "") -> dict[str, Any]:
+    """Returns all that the page shows: the site, its studies, and the details of the chosen one.
+
+    The studies that wait come first. Without a hash, the first study is chosen.
+    """
+    state = SiteState(SiteFolder.read(folder))
+    site = state.site
     studies = sorted(
-        studies_of(site), key=lambda one: (not one.kept.is_retracted, one.kept.state == "waiting")
-    )
-    approved = [one for one in studies if one.kept.approval]
+        studies_of(state), key=lambda one: (not one.kept.is_retracted, one.kept.state == "waiting")
+    )[::-1]
+    by_key = {(one.kept.sha256, one.federation): one for one in studies}
+    chosen = by_key.get((sha256, federation)) if sha256 else next(iter(studies), None)
     return {
         "name": site.name,
+        "folder": escape_unprintable(str(folder.resolve())),
+        "warning": _warning(state),
         "federations": [
             {"name": name, **activity_in(site.records(name))._asdict()} for name in site.federations
         ],
-        "studies": [
-            {
-                "sha256": one.kept.sha256,
-                "federation": one.federation,
-                "name": one.kept.study.name,
-                "state": one.kept.shown_state,
-                "approved_versions": [
-                    other.kept.sha256
-                    for other in approved
-                    if other.federation == one.federation
-                    and other.kept.study.name == one.kept.study.name
-                ],
-                "only_validates": one.kept.only_validates,
-                "error_count": len(WithheldErrors(one.stored).of(one.kept.sha256)),
-                "purpose": printable(one.kept.study.purpose, 100),
-            }
-            for one in reversed(studies)
-        ],
+        "studies": [*map(_entry, studies)],
+        "study": chosen and _entry(chosen) | _details_or_cause(chosen),
     }
+
+
+def _warning(state: SiteState) -> str:
+    try:
+        return state.sandbox_warning
+    except UserError as error:
+        return f"Nothing leaves until the site's files are repaired: {describe(error)}"
+
+
+def _entry(study: SiteStudy) -> dict[str, Any]:
+    kept = study.kept
+    return {
+        "sha256": kept.sha256,
+        "federation": study.federation,
+        "name": kept.study.name,
+        "state": study.state,
+        "decided_at": _decided_at(study),
+        "approved_versions": [one.sha256 for one in study.approved_versions],
+        "only_validates": kept.only_validates,
+        "error_count": len(WithheldErrors(study.stored).of(kept.sha256)),
+        "purpose": printable(kept.study.purpose, 100),
+    }
+
+
+def _details_or_cause(study: SiteStudy) -> dict[str, Any]:
+    try:
+        return _details(study)
+    except Exception as error:  # no error may hinder a withdrawal
+        return {"cause": describe(error)}
 
 
 def answer(folder: Path, question: Question) -> dict[str, Any]:
     """Does what the page asks."""
-    study = find_study(SiteFolder.read(folder), question.sha256, question.federation)
-    if question.action == "show":
-        return _shown(study)
+
+    def find() -> SiteStudy:
+        return find_study(SiteState(SiteFolder.read(folder)), question.sha256, question.federation)
+
+    study = find()
+    if question.action == "paths":
+        return {"bad_paths": _bad_paths(folder, study, question)}
     if question.action == "fit":
-        with _inputs(question) as inputs:
+        with _inputs(folder, question) as inputs:
             return _checked(study, inputs)
     if not question.person.strip():
         raise UserError("Enter your name. The audit log records who has decided.")
     if question.action == "approve":
         if question.decided_at not in (None, _decided_at(study)):
             raise UserError("Somebody has decided about this study meanwhile. Read it again.")
-        with _inputs(question) as inputs:
+        with _inputs(folder, question) as inputs:
             lines = study.approve(inputs, question.trainings, question.evaluations, question.person)
     elif question.action == "release":
         lines = study.release(question.error, question.person)
     else:
         decide = study.reject if question.action == "reject" else study.withdraw
         lines = decide(question.reason, question.person)
-    return {"lines": lines}
+    return {"lines": lines, "decided_at": _decided_at(find())}
 
 
 def _decided_at(study: SiteStudy) -> float:
     return study.kept.decision.decided_at if study.kept.decision else 0.0
 
 
+def _path(folder: Path, typed: str) -> Path | None:
+    """A person in a browser does not know where the page was started, so a relative path begins in
+    the site's folder. As in a shell, ~name stays as it is unless there is such a user.
+    """
+    with suppress(ValueError):  # the check of the path names a forbidden character
+        typed = os.path.expanduser(typed)
+    return Path(os.path.normpath(folder.resolve() / typed)) if typed else None
+
+
+def _bad_paths(folder: Path, study: SiteStudy, question: Question) -> dict[str, str]:
+    """Returns what is wrong with each typed path."""
+    lines: dict[str, str] = {}
+    data, mapping = (_path(folder, typed) for typed in (question.data, question.mapping))
+    for inputs in (Inputs(data), Inputs(None, mapping)):
+        try:
+            study.check_paths(inputs)
+        except BadPath as error:
+            lines[error.named] = describe(error)
+    return lines
+
+
 @contextmanager
-def _inputs(question: Question) -> Iterator[Inputs]:
+def _inputs(folder: Path, question: Question) -> Iterator[Inputs]:
     """Inside this context, other requests can see how far the check of these data is."""
 
     def note(done: int, total: int) -> None:
@@ -136,10 +184,10 @@ def _inputs(question: Question) -> Iterator[Inputs]:
         )
 
     if not question.data:
-        raise UserError("Enter the place of the data on the site's machine.")
-    mapping = Path(question.mapping).expanduser() if question.mapping else None
+        raise BadPath("data", "Enter the place of the data on the site's machine.")
+    data, mapping = (_path(folder, typed) for typed in (question.data, question.mapping))
     try:
-        yield Inputs(Path(question.data).expanduser(), mapping, question.like, note)
+        yield Inputs(data, mapping, question.like, note)
     finally:
         _checks.pop(question.sha256, None)
 
@@ -174,22 +222,30 @@ def _last_approval(study: SiteStudy) -> dict[str, str] | None:
     return {"data": last.data, "mapping": mapping, "note": note if changed else ""}
 
 
-def _shown(study: SiteStudy) -> dict[str, Any]:
+def _usual_data(site: SiteFolder) -> str:
+    """Returns the place of the data in ``site.toml``, so that the form finds the same ones."""
+    with suppress(UserError, OSError):
+        if site.data:
+            return str(path_in(site.folder / SITE, "data", site.data).absolute())
+    return site.data
+
+
+def _details(study: SiteStudy) -> dict[str, Any]:
     kept = study.kept
     review = study.review()
     review.parts.pop(parts.COLUMNS, None)  # the page has a table for them
     review.facts.pop("errors", None)  # and a tab for these
     offer = None
-    if study.earlier and (approval := study.earlier.approval):
+    if approval := study.offer:
         offer = {"like": approval.study, "data": approval.data, "text": review.parts.pop(OFFER)[0]}
     last = _last_approval(study)
     trainings, evaluations = study.amounts()
-    results = SiteRunResults(study)
+    isolation = review.parts[parts.ISOLATION][0]
+    if review.warning:  # the page begins with it
+        del review.parts[parts.ISOLATION]
     return {
-        "state": kept.shown_state,
-        "decided_at": _decided_at(study),
         "first": [heading for heading in review.parts if heading.startswith(_FIRST)],
-        "isolation": f"{review.parts[parts.ISOLATION][0]} {study.sandbox_note}".rstrip(),
+        "isolation": f"{isolation} {study.sandbox_note}".rstrip(),
         "packages_note": study.packages_note,
         "budget_note": study.budget_note,
         "last": last,
@@ -198,13 +254,12 @@ def _shown(study: SiteStudy) -> dict[str, Any]:
         "progress": _checks.get(kept.sha256, ""),
         "review": asdict(review),
         "columns": [[*map(escape_unprintable, column_cells(one))] for one in kept.study.columns],
-        "data": last["data"] if last else study.site.data,
+        "data": last["data"] if last else _usual_data(study.site),
         "trainings": trainings,
         "evaluations": evaluations,
         "report": asdict(study.report()),
         "is_intact": not study.disclosures.damage,
-        "results": [*map(as_json_object, results.by_run())],
-        "summaries": [*map(as_json_object, results.summaries())],
+        "results": results_of(study),
         "errors": [one._asdict() for one in study.errors()],
         "before_release": BEFORE_RELEASE,
     }

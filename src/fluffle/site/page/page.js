@@ -2,7 +2,7 @@
 "use strict";
 
 const EVERY_MS = 2000;
-const TONES = { waiting: "warn", approved: "good", rejected: "", withdrawn: "", retracted: "" };
+const TONES = { waiting: "warn", approved: "good", "used up": "warn", rejected: "", withdrawn: "", retracted: "" };
 const DECISIONS = {
   approve: {
     verb: "Approve",
@@ -24,11 +24,18 @@ const DECISIONS = {
 };
 
 const $ = (id) => document.getElementById(id);
+// The server's last answer, from which draw() makes the whole page.
+let site = null;
 // Only the person chooses another study. The one on the screen is this one, or none.
 let chosen = null;
 let shown = null;
 // The study and its last decision, from which the form for the data was filled.
 let filledFrom = null;
+// The server's answer to this tab's last decision.
+let done = null;
+// The numbers of the last request for the site's state, and of the one whose answer is on the screen.
+let requested = 0;
+let answered = 0;
 
 function element(tag, className, ...children) {
   const made = document.createElement(tag);
@@ -37,10 +44,12 @@ function element(tag, className, ...children) {
   return made;
 }
 
-// Leaves equal contents alone, so that a selection and the focus survive.
+// Leaves equal contents alone, so that a selection, the focus and open folds survive.
 function fill(id, ...children) {
   const fresh = element("div", "", ...children);
-  if (fresh.innerHTML !== $(id).innerHTML) $(id).replaceChildren(...fresh.childNodes);
+  if (fresh.innerHTML === $(id).filledWith) return;
+  $(id).filledWith = fresh.innerHTML;
+  $(id).replaceChildren(...fresh.childNodes);
 }
 
 // The link stays in the browser's history, so the server ends it, and gives this tab a token.
@@ -55,7 +64,7 @@ async function useLink() {
   }
 }
 
-const ask = (question) => request("site", sessionStorage.getItem("token"), question);
+const ask = (question, query = "") => request(`site${query}`, sessionStorage.getItem("token"), question);
 
 async function request(path, secret, body) {
   const headers = { Authorization: `Bearer ${secret}` };
@@ -63,12 +72,13 @@ async function request(path, secret, body) {
   const response = await fetch(path, { headers, ...post }).catch(() => {
     throw new Error("The page's server does not answer. Its operator starts it with fluffle site page.");
   });
-  const answer = await response.json();
-  if (!response.ok) throw new Error(answer.error);
+  const answer = await response.json().catch(() => ({ error: `The page's server has failed (${response.status}). Its log says why.` }));
+  if (answer.error) throw Object.assign(new Error(answer.error), { bad_paths: answer.bad_paths });
   return answer;
 }
 
-const about = (study, action) => ({ action, sha256: study.sha256, federation: study.federation });
+const keyOf = ({ sha256, federation }) => ({ sha256, federation });
+const about = (study, action) => ({ action, ...keyOf(study) });
 const isSame = (one, other) => one?.sha256 === other?.sha256 && one?.federation === other?.federation;
 const paths = () => ({
   data: $("data").value.trim(),
@@ -105,7 +115,8 @@ function table([heads, ...rows]) {
 
 function result({ title, rows, notes }) {
   const below = notes.map((note) => element("p", "none", note));
-  return element("section", "card", element("h3", "", title), element("div", "scroll", table(rows)), below);
+  const figures = rows.length > 1 ? element("div", "scroll", table(rows)) : "";
+  return element("section", "card", element("h3", "", title), figures, below);
 }
 
 function slice({ caption, source }) {
@@ -126,7 +137,25 @@ function failure(error) {
   return element("section", "card", element("h3", "", error.title), text, element("p", "", error.state), button);
 }
 
-function drawSite(site) {
+function draw() {
+  drawSite();
+  // The site deletes old retracted studies.
+  const isGone = chosen && !site.studies.some((one) => isSame(one, chosen));
+  $("trouble").textContent = isGone ? `The site no longer has the study ${chosen.name}. Choose another.` : "";
+  if (!site.study || !isSame(site.study, chosen)) show(null, "");
+  else if (site.study.cause) drawUnreadable(site.study);
+  else drawStudy(site.study);
+}
+
+function drawLost(error) {
+  $("trouble").textContent = error.message + (site ? " What you see may be out of date." : "");
+  $("connection").textContent = $("waiting").textContent = "";
+  fill("about");
+}
+
+function drawSite() {
+  $("warning").textContent = site.warning;
+  $("folder").textContent = site.folder;
   document.title = $("name").textContent = `Site ${site.name}`;
   const isConnected = site.federations.every((one) => one.is_connected);
   $("connection").textContent = isConnected ? "connected" : "not connected";
@@ -152,8 +181,8 @@ function entry(study, where) {
   button.setAttribute("aria-current", isSame(study, chosen));
   button.value = study.sha256; // so that fill() keeps no button of another study
   button.onclick = () => {
-    if (!isSame(study, chosen)) drawNoStudy();
     chosen = study;
+    draw();
     refresh();
   };
   return button;
@@ -178,13 +207,34 @@ function drawTerms({ name, state, review, first, errors, packages_note }) {
   fill("review", facts(review.facts, "audit log"), parts(false).map(part));
 }
 
-function drawResults({ results, summaries, errors, only_validates }) {
-  const isSeries = results.length > 1;
-  const open = [...summaries, ...(isSeries ? [] : results)];
-  const none = only_validates ? "The site has measured no model yet." : "The site has no result of this study yet.";
-  fill("summaries", open.length ? open.map(result) : element("p", "card", none, errors.length ? " See the tab Errors." : ""));
-  fill("runs", isSeries ? results.map(result) : []);
-  $("each-run").hidden = !isSeries;
+function drawResults(study) {
+  const version = ({ sha256, state, tables, folded }) => [
+    sha256 === study.sha256 ? "" : element("h2", "", `From the ${state} version ${sha256.slice(0, 12)} of this study`),
+    tables.map(result),
+    folded.length ? element("details", "card", element("summary", "", "Each run, with its model"), element("div", "tab", folded.map(result))) : "",
+  ];
+  const none = study.only_validates ? "The site has measured no model for this version" : "The site has no result of this version";
+  const hasOwn = study.results[0]?.sha256 === study.sha256;
+  const lack = element("p", "card", `${none} of the study.`, study.errors.length ? " See the tab Errors." : "");
+  fill("versions", hasOwn ? [] : lack, study.results.flatMap(version));
+}
+
+// Paper leaves the page behind, so it must say what it is about.
+function drawLetterhead({ name, report }) {
+  const { study, hash, site: where, state } = report.facts;
+  fill("letterhead", element("h2", "", `The study ${name} at ${site.name}`), facts({ study, hash, site: where, state }));
+}
+
+// A later decision, such as one in a terminal, outdates the answer to this tab's.
+function drawDone() {
+  $("done").textContent = done && isSame(done, shown) && done.decided_at === shown.decided_at ? done.lines.join("\n") : "";
+}
+
+function drawBadPaths(lines) {
+  for (const [id, line] of Object.entries(lines)) {
+    $(`${id}-fault`).textContent = line;
+    $(id).setAttribute("aria-invalid", Boolean(line));
+  }
 }
 
 function drawOffer() {
@@ -201,17 +251,15 @@ function show(study, pane) {
   for (const button of document.querySelectorAll(".decides")) button.hidden = !(study && DECISIONS[button.value].isPossible(study));
 }
 
-const drawNoStudy = () => show(null, "");
-
 // Nobody approves what the page cannot show, but no error may hinder a withdrawal.
-function drawUnreadable(study, cause) {
+function drawUnreadable(study) {
   show(study, "unreadable");
   fill(
     "cause",
     element("h2", "", `Study ${study.name}`),
     element("p", "none", `Hash: ${study.sha256}`),
     element("p", TONES[study.state], `It is ${study.state}.`),
-    element("p", "notice bad", cause),
+    element("p", "notice bad", study.cause),
   );
 }
 
@@ -224,13 +272,15 @@ function drawStudy(study) {
   drawProgress(study.progress);
   drawOffer();
   drawResults(study);
+  drawLetterhead(study);
+  drawDone();
   const title = element("h2", "", `The study ${study.name} at ${review.facts.site}: what was read, and what has left`);
   fill("report", title, facts(report.facts, study.is_intact ? "" : "audit log"), Object.entries(report.parts).map(part));
   fill("errors", element("p", "card", errors.length ? study.before_release : "The site has kept no error."), errors.map(failure));
   $("errors-tab").textContent = errors.length ? `Errors (${errors.length})` : "Errors";
   $("data-form").hidden = study.state === "retracted";
   $("decisions").hidden = [...$("decisions").children].every((button) => button.hidden);
-  $("decisions").firstElementChild.textContent = study.state === "approved" ? "Approve again…" : "Approve…";
+  $("decisions").firstElementChild.textContent = study.approved_versions.includes(study.sha256) ? "Approve again…" : "Approve…";
   if (isOther || study.decided_at !== filledFrom.decided_at) fillForm();
   if (isOther) openTab("terms");
 }
@@ -245,7 +295,8 @@ function fillForm() {
   drawFit();
 }
 
-function drawFit({ lines = [], columns = [], faults = [], slices = [] } = {}) {
+function drawFit({ lines = [], columns = [], faults = [], slices = [], bad_paths } = {}) {
+  drawBadPaths({ data: "", mapping: "", ...bad_paths });
   $("unusable").hidden = !faults.length;
   $("faults").textContent = faults.join("\n");
   fill("slices", slices.map(slice));
@@ -257,7 +308,8 @@ function drawFit({ lines = [], columns = [], faults = [], slices = [] } = {}) {
 }
 
 function openTab(name) {
-  $("done").textContent = "";
+  done = null;
+  drawDone();
   for (const button of $("tabs").children) {
     button.setAttribute("aria-current", button.value === name);
     $(button.value).hidden = button.value !== name;
@@ -266,15 +318,28 @@ function openTab(name) {
 
 // ---- acting
 
+// Returns the answer to a question about the form's paths, unless they have changed meanwhile.
+async function askAboutPaths(action) {
+  const question = () => shown?.review && { ...about(shown, action), ...paths() };
+  const asked = question();
+  if (!asked) return;
+  const answer = await ask(asked).catch((error) => ({ lines: error.bad_paths ? [] : [error.message], bad_paths: error.bad_paths }));
+  if (JSON.stringify(asked) === JSON.stringify(question())) return answer;
+}
+
+async function checkPaths() {
+  drawBadPaths((await askAboutPaths("paths"))?.bad_paths ?? {});
+}
+
 async function checkTable(event) {
   event.preventDefault();
-  const study = shown;
-  const asked = JSON.stringify(paths());
+  if (!shown.columns.length) return checkPaths(); // Enter submits the form even without its button
   $("check").disabled = true;
-  const fit = await ask({ ...about(study, "fit"), ...paths() }).catch((error) => ({ lines: [error.message] }));
+  const fit = await askAboutPaths("fit");
   $("check").disabled = false;
   drawProgress("");
-  if (isSame(study, shown) && !$("study").hidden && asked === JSON.stringify(paths())) drawFit(fit);
+  if (fit) drawFit(fit);
+  if (fit?.bad_paths) checkPaths(); // the other one may be bad, too
 }
 
 function askToConfirm(action) {
@@ -320,52 +385,54 @@ async function decide(event, question) {
   try {
     const amounts = { trainings: $("trainings").value || null, evaluations: $("evaluations").value || null };
     const entered = { person: $("person").value, reason: $("reason").value, ...amounts };
-    $("done").textContent = (await ask({ ...question, ...entered })).lines.join("\n");
+    done = { ...keyOf(question), ...(await ask({ ...question, ...entered })) };
     $("dialog").close();
     scrollTo(0, 0);
     refresh(); // not awaited, because the next decision needs the button
   } catch (error) {
     $("refusal").textContent = error.message;
+    if (error.bad_paths) {
+      $("dialog").close();
+      drawBadPaths(error.bad_paths);
+      $(Object.keys(error.bad_paths)[0]).focus();
+      checkPaths(); // the other one may be bad, too
+    }
   }
   $("confirm").disabled = false;
 }
 
 async function refresh() {
-  try {
-    const site = await ask();
-    chosen ??= site.studies[0];
-    const study = site.studies.find((one) => isSame(one, chosen));
-    drawSite(site);
-    // The site deletes old retracted studies.
-    $("trouble").textContent = chosen && !study ? `The site no longer has the study ${chosen.name}. Choose another.` : "";
-    if (!study) return drawNoStudy();
-    const details = await ask(about(study, "show")).catch((error) => ({ cause: error.message }));
-    if (!isSame(study, chosen)) return;
-    if (details.cause) drawUnreadable(study, details.cause);
-    else drawStudy({ ...study, ...details });
-  } catch (error) {
-    $("trouble").textContent = error.message;
-    $("connection").textContent = "";
-  }
+  const number = ++requested;
+  const answer = await ask(undefined, chosen ? `?${new URLSearchParams(keyOf(chosen))}` : "").catch((error) => error);
+  if (number < answered) return;
+  answered = number;
+  if (answer instanceof Error) return drawLost(answer);
+  site = answer;
+  chosen ??= site.study;
+  draw();
 }
 
 // Checking a long audit log takes time, which the site needs for its trainings.
 async function keepFresh() {
   const began = performance.now();
-  if (!document.hidden) await refresh();
-  setTimeout(keepFresh, Math.max(EVERY_MS, 5 * (performance.now() - began)));
+  try {
+    if (!document.hidden) await refresh();
+  } finally {
+    setTimeout(keepFresh, Math.max(EVERY_MS, 5 * (performance.now() - began)));
+  }
 }
 
 for (const button of $("tabs").children) button.onclick = () => openTab(button.value);
 for (const button of document.querySelectorAll(".decides")) button.onclick = () => askToConfirm(button.value);
 $("data-form").onsubmit = checkTable;
 $("data-form").oninput = () => drawFit();
+$("data-form").onchange = checkPaths;
 $("like").onchange = () => {
   $("data").value = $("like").checked ? shown.offer.data : shown.data;
   $("mapping").value = "";
   drawOffer();
 };
 $("cancel").onclick = () => $("dialog").close();
-$("print").onclick = () => print();
+for (const button of document.querySelectorAll(".print")) button.onclick = () => print();
 addEventListener("hashchange", useLink);
 useLink().then(keepFresh);

@@ -13,28 +13,62 @@ from fluffle.site.measurements.contribution import format_metric
 from fluffle.site.measurements.local_baseline import Comparison
 from fluffle.site.service.model_store import MODELS, stored_report
 from fluffle.site.studies.approval import SiteStudy
+from fluffle.site.studies.logged_runs import LoggedRun
 from fluffle.site.studies.review import escape_unprintable
 from fluffle.site.studies.scope_text import words_for
+from fluffle.site.studies.store import StoredStudy
+from fluffle.tabular.json import as_json_object
 from fluffle.tabular.table import PrintedTable
+from fluffle.worker.files.reading_summary import format_count
 
 
-class SiteRunResults:
-    """Reads the stored models' reports, and the assessments in the audit log."""
+def results_of(study: SiteStudy) -> list[dict[str, Any]]:
+    """Returns the tables of each version that has any: first this one, then the newest.
 
-    def __init__(self, study: SiteStudy) -> None:
-        self._logged = study.disclosures.studies[study.kept.sha256]
+    What the site has received stays, whatever it has decided about a version since.
+    """
+    found = []
+    for kept in [study.kept, *reversed(study.other_versions)]:
+        results = _VersionResults(study, kept)
+        stored = results.of_stored_runs()
+        is_series = len(stored) > 1  # a summary has them all
+        shown = [*results.summaries(), *([] if is_series else stored), *results.of_other_runs()]
+        if shown:
+            found.append(
+                {
+                    "sha256": kept.sha256,
+                    "state": kept.shown_state,
+                    "tables": [*map(as_json_object, shown)],
+                    "folded": [*map(as_json_object, stored if is_series else [])],
+                }
+            )
+    return found
+
+
+class _VersionResults:
+    """Reads the stored models' reports, and the results in the audit log."""
+
+    def __init__(self, study: SiteStudy, kept: StoredStudy) -> None:
+        self._logged = study.disclosures.studies[kept.sha256]
+        self._runs = self._logged.runs.joined
         # The audit log has a run's settings, but not all that its organiser has promised.
         unlogged = (VALIDATORS, "privacy.", "secure_aggregation.")
-        self._keys = [key for key in study.kept.study.varies if not key.startswith(unlogged)]
+        self._keys = [key for key in kept.study.varies if not key.startswith(unlogged)]
         self._models = study.stored.records.absolute() / MODELS
         self._stored: dict[str, tuple[dict[str, Any], Comparison | None]] = {}
-        for run_id in self._logged.runs:
+        for run_id in self._runs:
             with suppress(OSError, ValueError):
                 self._stored[run_id] = stored_report(self._models / run_id)
 
-    def by_run(self) -> list[PrintedTable]:
+    def of_stored_runs(self) -> list[PrintedTable]:
         """Returns the result of each run whose model the site has stored, the newest first."""
         return [_result(self._models / run, *one) for run, one in reversed(self._stored.items())]
+
+    def of_other_runs(self) -> Iterator[PrintedTable]:
+        """Yields the last figures of each run that has left no model, the newest first."""
+        for run_id, run in reversed(self._runs.items()):
+            if run_id not in self._stored and (run.updates or run.measured):
+                yield _last_figures(run_id, run)
 
     def summaries(self) -> Iterator[PrintedTable]:
         """Yields a table of the assessments, and one of the runs if there are several."""
@@ -61,7 +95,7 @@ class SiteRunResults:
         heads = ["run", *map(words_for, self._keys), "version", "examples", *names]
         rows = []
         for one in reports:
-            terms = single_terms(self._logged.runs.get(one["run_id"], {}))
+            terms = single_terms(self._runs.get(one["run_id"], LoggedRun()).settings)
             varied = [term_or_default(terms, key) or "–" for key in self._keys]
             counts = [str(one["version"]), str(one.get("held_out_examples") or "–")]
             values = {name: one["metrics"].get(name) for name in names}
@@ -71,6 +105,21 @@ class SiteRunResults:
             ]
             rows.append(map(escape_unprintable, [one["run_id"], *varied, *counts, *metrics]))
         return PrintedTable.from_rows(map(escape_unprintable, heads), rows, title, notes)
+
+
+def _last_figures(run_id: str, run: LoggedRun) -> PrintedTable:
+    title = f"Run {run_id}"
+    if sent := run.measured:
+        title += f", version {sent.version}, on this site's held-out examples"
+    elif sent := run.trained:
+        title += f", the training of version {sent.version}, on this site's training examples"
+    metrics = sent.metrics if sent else {}
+    rows = [(name, format_metric(name, value)) for name, value in metrics.items()]
+    notes = [
+        f"The site has sent {format_count(run.updates, 'update')}.",
+        "It has no model of this run. It stores one if a run ends while the study is approved.",
+    ]
+    return PrintedTable.from_rows(("", "last sent"), rows, title, notes)
 
 
 def _result(folder: Path, report: Mapping[str, Any], comparison: Comparison | None) -> PrintedTable:

@@ -18,9 +18,10 @@ from starlette.responses import JSONResponse, Response
 from starlette.routing import Route
 
 from fluffle.base.errors import UserError, describe
-from fluffle.base.local_server import LocalServer
+from fluffle.base.local_server import ADDRESS, LocalServer
 from fluffle.site.page.authentication import Access
-from fluffle.site.page.endpoints import Question, answer, overview
+from fluffle.site.page.endpoints import Question, answer, page_state
+from fluffle.site.studies.named_paths import BadPath
 
 _FILES = {
     "/": "site/page/page.html",
@@ -35,16 +36,16 @@ _NO_ACCESS = (
 
 
 class SiteServer(LocalServer):
-    """Serves the page of one site, on loopback."""
+    """Serves the page of one site."""
 
-    def __init__(self, folder: Path, port: int) -> None:
+    def __init__(self, folder: Path, port: int, address: str = ADDRESS) -> None:
         self._folder = folder
         self._access = Access(folder)
         routes = [
             Route("/site", partial(_guarded, self._site), methods=["GET", "POST"]),
             Route("/token", partial(_guarded, self._token), methods=["POST"]),
         ]
-        super().__init__(_FILES, routes, port)
+        super().__init__(_FILES, routes, port, address)
         # A browser may have opened the last link while no server has exchanged it.
         self._access.renew_link()
         self.link = self._access.link(self.url)
@@ -58,7 +59,8 @@ class SiteServer(LocalServer):
         if not self._access.allows(_secret_of(request)):
             return JSONResponse({"error": _NO_ACCESS}, 403)
         if request.method != "POST":
-            return JSONResponse(await run_in_threadpool(overview, self._folder))
+            chosen = [request.query_params.get(name, "") for name in ("sha256", "federation")]
+            return JSONResponse(await run_in_threadpool(page_state, self._folder, *chosen))
         question = Question.model_validate_json(await request.body())
         return JSONResponse(await run_in_threadpool(answer, self._folder, question))
 
@@ -74,6 +76,9 @@ async def _guarded(respond: Callable[[Request], Awaitable[Response]], request: R
     except ValidationError as error:
         first = error.errors()[0]
         return JSONResponse({"error": ": ".join([*map(str, first["loc"]), first["msg"]])}, 400)
+    except BadPath as error:
+        line = describe(error)
+        return JSONResponse({"error": line, "bad_paths": {error.named: line}}, 400)
     except (UserError, OSError) as error:
         return JSONResponse({"error": describe(error)}, 400)
 

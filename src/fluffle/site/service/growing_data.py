@@ -61,6 +61,8 @@ class GrowingData:
         self.watch = FileWatch()
         #: What the last reading of this process has found.
         self.sources: Sources | None = None
+        #: Why the files could not be read since then, or "".
+        self.trouble = ""
         self._known = _Known()
         #: The updates from other columns that wait for a verdict.
         self._on_trial: set[str] = set()
@@ -146,7 +148,7 @@ class GrowingData:
         """A child has read the data. test: the marks of the held-out rows, if it can list them."""
         if self.sources is None or self.sources.columns != sources.columns:
             self._on_trial.clear()
-        self.sources = sources
+        self.sources, self.trouble = sources, ""
         paths = self.watch.paths = sources.paths or ([self._data] if self._data else [])
         sha256 = (
             sources.sha256 or hashlib.sha256(f"{[*map(fingerprint, paths)]}".encode()).hexdigest()

@@ -150,9 +150,8 @@ class ModelStore:
         """
         with explain_os_errors(f"write the model to {self.folder}"):
             make_folders(self.folder)
-            (self.folder / _REPORT).unlink(missing_ok=True)
             request = Save(weights=self._weights, state=state, is_best=False)
-            saved = copy_model(ask, request, self.folder)
+            saved = copy_model(ask, request, self.folder, outdated=self.folder / _REPORT)
             facts = self._facts(saved, measured)
             lines = _lines(facts, measured.metrics)
             if measured.overlap:

@@ -55,7 +55,6 @@ class NewData:
         self._site = site
         self._reports = reports
         self._repeated_lines = _RepeatedLines()
-        self._trouble = ""
         #: The leader and the edition of the last event, and when to repeat it.
         self._told: object = None
         self._repeat_at = 0.0
@@ -82,12 +81,12 @@ class NewData:
             self._repeated_lines.begin_reading()
             try:
                 site.read_again(site.task_choice.own_plan(model.plan))
-                self._trouble = ""
             except process.Interrupted:
                 return False
             except UserError as error:
                 data.watch.end(has_news=False)
-                self._warn(describe(error))
+                _warn(data.trouble, describe(error))
+                data.trouble = describe(error)
         if data.edition == edition:
             return False
         _log.info("the data have changed, and the site has read them again")
@@ -108,7 +107,7 @@ class NewData:
             )
             site.gate.emit(Envelope.of(event))
 
-    def _warn(self, why: str) -> None:
-        if (kind := _COUNTS.sub(r"\1", why)) != self._trouble:
-            self._trouble = kind
-            _log.warning(f"the data have changed, but the site keeps its earlier rows: {why}")
+
+def _warn(before: str, why: str) -> None:
+    if _COUNTS.sub(r"\1", why) != _COUNTS.sub(r"\1", before):
+        _log.warning(f"the data have changed, but the site keeps its earlier rows: {why}")

@@ -147,6 +147,8 @@ class SiteService(Service):
         activity = f"computes the {request.subject}" if request else self._machine.activity
         if hang := self._reports.hang:
             return f"{activity}, but {hang}"
+        if (data := self._site.data) and data.trouble and self._site.task.opened:
+            activity += f", but keeps its earlier rows: {data.trouble.rstrip('.')}"
         closed = self._gate.why_closed
         return f"waits, because {closed}" if closed else activity
 

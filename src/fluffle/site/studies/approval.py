@@ -21,12 +21,13 @@ from fluffle.schemas.metadata.column_mapping import TableMapping
 from fluffle.site.policy.description import describe_isolation
 from fluffle.site.policy.rules import SitePolicy
 from fluffle.site.setup.container import Container
-from fluffle.site.setup.folder import AUDIT, POLICY, SiteFolder
+from fluffle.site.setup.folder import POLICY, SiteFolder
 from fluffle.site.studies.approved_plan import terms_of_one_run
+from fluffle.site.studies.approved_usage import Use
 from fluffle.site.studies.disclosure_report import DisclosureReport, disclosure_report
-from fluffle.site.studies.other_federations import OtherFederations
+from fluffle.site.studies.named_paths import checked
 from fluffle.site.studies.privacy_text import covered_trainings
-from fluffle.site.studies.proposal_diff import approved_before, with_changes
+from fluffle.site.studies.proposal_diff import compared_versions, with_changes
 from fluffle.site.studies.review import (
     AMOUNT,
     ISOLATION,
@@ -35,9 +36,9 @@ from fluffle.site.studies.review import (
     packages_note,
     review,
 )
+from fluffle.site.studies.site_state import FederationRecords, SiteState
 from fluffle.site.studies.store import Decision, StoredStudy, StudyStore
 from fluffle.site.studies.withheld_errors import WithheldErrors
-from fluffle.site.training_process.sandbox_check import sandbox_obstacle
 from fluffle.worker.data.reading_context import reading_context
 from fluffle.worker.files.study_columns.mapping_file import MAPPING, read_mapping
 from fluffle.worker.files.study_data import Progress, match_study_data
@@ -47,6 +48,7 @@ if TYPE_CHECKING:
     from fluffle.worker.files.study_columns.column_matching import TableMatch
 
 OFFER = "data of the earlier approval"
+USED_UP = "used up"
 BEFORE_RELEASE = (
     "The text of an error can quote patients' data. No noise and no privacy budget protects it, "
     "so read all of it before you release it."
@@ -88,41 +90,81 @@ class ShownError(NamedTuple):
 class SiteStudy:
     """A study that was proposed to a site."""
 
-    site: SiteFolder
-    federation: str
-    stored: StudyStore
+    site_state: SiteState
+    records: FederationRecords
     kept: StoredStudy
 
-    @cached_property
+    @property
+    def site(self) -> SiteFolder:
+        """The site's settings."""
+        return self.site_state.site
+
+    @property
+    def federation(self) -> str:
+        """The name of the study's federation."""
+        return self.records.name
+
+    @property
+    def stored(self) -> StudyStore:
+        """The files of the federation's studies."""
+        return self.records.store
+
+    @property
     def disclosures(self) -> DisclosureReport:
         """What the audit log of the study's federation says."""
-        return DisclosureReport(
-            self.stored.records / AUDIT, OtherFederations(self.site, self.federation)
-        )
+        return self.records.disclosures
+
+    @property
+    def state(self) -> str:
+        """Where the study stands in a list: as ``shown_state``, or "used up"."""
+        use: Use = "evaluations" if self.kept.only_validates else "trainings"
+        with suppress(UserError, OSError):  # a list must lead to the withdrawal even without a log
+            if (approval := self.kept.approval) and self.disclosures.usage.objection(approval, use):
+                return USED_UP
+        return self.kept.shown_state
 
     @cached_property
-    def _policy(self) -> SitePolicy:
-        return SitePolicy.read(self.site.folder / POLICY)
+    def versions(self) -> list[StoredStudy]:
+        """All studies of this name. The one that was last proposed or decided comes last."""
+        return [one for one in self.records.studies if one.study.name == self.kept.study.name]
 
-    @cached_property
-    def _container(self) -> Container | None:
-        return Container.of(self.site)
-
-    @cached_property
-    def earlier(self) -> StoredStudy | None:
-        """The approved study of the same name, if this one may follow it."""
-        return approved_before(self.kept, self.stored.all())
-
-    @cached_property
-    def last_approval(self) -> Decision | None:
-        """The study's newest approval, even if it is withdrawn. The next one starts from it."""
-        own = [one for one in self.stored.decisions() if one.study == self.kept.sha256]
-        return next((one for one in reversed(own) if one.state == "approved"), None)
+    @property
+    def other_versions(self) -> list[StoredStudy]:
+        """As ``versions``, without this one."""
+        return [one for one in self.versions if one.sha256 != self.kept.sha256]
 
     @property
     def approved_versions(self) -> list[StoredStudy]:
         """The approved studies of this name, which a withdrawal ends."""
-        return [one for one in self.stored.versions(self.kept.study.name) if one.approval]
+        return [one for one in self.versions if one.approval]
+
+    @property
+    def compared(self) -> list[StoredStudy]:
+        """The versions whose differences from this one a person is shown."""
+        return compared_versions(self.kept, self.other_versions, self.records.decisions)
+
+    @property
+    def last_approval(self) -> Decision | None:
+        """The study's newest approval, even if it is withdrawn. The next one starts from it."""
+        return self._last_approval_of([self.kept])
+
+    @property
+    def offer(self) -> Decision | None:
+        """The approval of an earlier version, whose data and mapping a person may use again."""
+        return self._last_approval_of(self.compared)
+
+    def _last_approval_of(self, studies: list[StoredStudy]) -> Decision | None:
+        hashes = {one.sha256 for one in studies}
+        approvals = (one for one in reversed(self.records.decisions) if one.state == "approved")
+        return next((one for one in approvals if one.study in hashes), None)
+
+    @property
+    def _policy(self) -> SitePolicy:
+        return self.site_state.policy
+
+    @property
+    def _container(self) -> Container | None:
+        return self.site_state.container
 
     @property
     def sandbox_note(self) -> str:
@@ -152,22 +194,27 @@ class SiteStudy:
         shown = review(
             self.kept, self.site.name, self.federation, self._policy, usage, in_container
         )
-        if obstacle := sandbox_obstacle(self.site, self._policy):
-            shown.parts[ISOLATION] = [escape_unprintable(obstacle)]
+        if obstacle := self.site_state.sandbox_obstacle:
+            shown.parts[ISOLATION] = [obstacle]
+        if self.state == USED_UP:
+            shown.facts["state"] += ", but the approved amount is used up"
+        if self.kept.approval and self.sandbox_note:
+            shown.facts["state"] += ", but only for the sandbox, so it cannot run now"
         if self.budget_note and not self.kept.only_validates:
             shown.parts[AMOUNT].append(self.budget_note)
         if self.disclosures.damage:
             shown.facts["audit log"] = self.disclosures.verdict
         if errors := self.errors():
             shown.facts["errors"] = f"{len(errors)}, which fluffle site errors shows"
-        if self.earlier and (approval := self.earlier.approval):
+        if approval := self.offer:
             shown.parts[OFFER] = [
                 escape_unprintable(
                     f"{approval.data}, {'with its' if approval.mapping else 'without a'} mapping"
                 ),
                 f"To use them again, approve with --like {approval.study[:SHORT]}.",
             ]
-        return with_changes(shown, self.kept, [self.earlier] if self.earlier else [])
+        shown = replace(shown, warning=self.site_state.sandbox_warning)
+        return with_changes(shown, self.kept, self.compared)
 
     def errors(self) -> list[ShownError]:
         """Returns the study's errors, the newest first."""
@@ -201,9 +248,17 @@ class SiteStudy:
     def report(self) -> Review:
         """Returns what has left the site for this study."""
         where = f"{self.site.name}, in the federation {self.federation}"
+        others, decisions = self.other_versions, self.records.decisions
         return disclosure_report(
-            self.kept, where, self.stored.decisions(), self._policy, self.disclosures
+            self.kept, others, where, decisions, self._policy, self.disclosures
         )
+
+    def check_paths(self, inputs: Inputs) -> None:
+        """Look at the paths that are named, but read no data."""
+        if inputs.data:
+            self._place(inputs)
+        if inputs.mapping_file:
+            self._mapping(inputs)
 
     def fit(self, inputs: Inputs) -> TableMatch:
         """Returns how a table fits the study's columns."""
@@ -283,8 +338,10 @@ class SiteStudy:
         self.stored.decide(ended[-1], "withdrawn", reason=reason, person=person)
         elsewhere = [
             f"The {one.kept} of the federation {one.federation} stays approved."
-            for one in studies_of(self.site)
-            if one.kept.approval and one.kept.study.name == self.kept.study.name
+            for one in studies_of(self.site_state)
+            if one.federation != self.federation
+            and one.kept.approval
+            and one.kept.study.name == self.kept.study.name
         ]
         return [
             *(f"withdrew the approval of the {one}" for one in ended),
@@ -308,7 +365,7 @@ class SiteStudy:
         return outside if outside.exists() else Path(place)
 
     def _approval_of(self, digits: str) -> Decision:
-        other = find_study(self.site, digits, self.federation)
+        other = find_study(self.site_state, digits, self.federation)
         if other.last_approval is None:
             raise UserError(
                 f"The {other.kept} is {other.kept.shown_state}, so it has no data. Name the data."
@@ -333,10 +390,14 @@ class SiteStudy:
         return _Mapping(last.mapping, last.mapping_file, origin)
 
     def _mapping_in(self, named: Path | None) -> _Mapping:
-        usual = self.site.folder / MAPPING
-        file = named or usual
-        stored = MAPPING if file.resolve() == usual.resolve() else str(file.absolute())
-        table = read_mapping(self.site.folder, named)
+        folder = self.site.folder
+        file = named or folder / MAPPING
+        with checked("mapping", file):
+            table = read_mapping(folder, named)
+        # The site's folder has another path in its container, and may be moved.
+        place = file.parent.resolve() / file.name
+        is_inside = place.is_relative_to(folder.resolve())
+        stored = str(place.relative_to(folder.resolve()) if is_inside else file.absolute())
         return _Mapping(table, stored, f"The mapping is the file {file}.")
 
     def _place(self, inputs: Inputs) -> str:
@@ -345,16 +406,17 @@ class SiteStudy:
         data = inputs.data or (Path(last.data) if last else None)
         if data is None:
             offer = ""
-            if self.earlier and (approval := self.earlier.approval):
+            if approval := self.offer:
                 offer = (
                     f" For {escape_unprintable(approval.data)} again, give --like "
                     f"{approval.study[:SHORT]}."
                 )
             raise UserError(f"The option --data is missing. Name the study's data.{offer}")
-        if self._container is not None:
-            return self._container.inside(data)
-        if not data.exists():
-            raise UserError(f"there is no data at {data}")
+        with checked("data", data):
+            if self._container is not None:
+                return self._container.inside(data)
+            if not data.exists():
+                raise UserError(f"there is no data at {data}")
         return str(data.absolute())
 
     def _fit(
@@ -366,11 +428,13 @@ class SiteStudy:
                 f"The {self.kept} declares no columns, so a table cannot be checked or mapped. Its "
                 "code reads the data as they are."
             )
-        fit = match_study_data(self.here(place), columns, mapping, progress)
+        data = self.here(place)
+        with checked("data", data):
+            fit = match_study_data(data, columns, mapping, progress)
         if fit.misfits or "dp_sgd.epsilon" not in terms_of_one_run(self.kept.study):
             return fit
         with reading_context(by_patient=True):
-            of_runs = match_study_data(self.here(place), columns, mapping)
+            of_runs = match_study_data(data, columns, mapping)
         return of_runs if of_runs.misfits else _compared(fit, of_runs)
 
     def _check_fit(self, place: str, mapping: _Mapping, progress: Progress | None) -> list[str]:
@@ -391,7 +455,7 @@ class SiteStudy:
                 f"The {self.kept} cannot run, because {objection}. Add the hash to "
                 f"{self.site.folder / POLICY}, or remove [tasks] there."
             )
-        if obstacle := sandbox_obstacle(self.site, self._policy):
+        if obstacle := self.site_state.sandbox_obstacle:
             raise UserError(obstacle)
 
 
@@ -424,22 +488,21 @@ def _compared(whole: TableMatch, by_patient: TableMatch) -> TableMatch:
     return replace(by_patient, notes=[note, *by_patient.notes])
 
 
-def studies_of(site: SiteFolder, federation: str = "") -> list[SiteStudy]:
+def studies_of(state: SiteState, federation: str = "") -> list[SiteStudy]:
     """Returns the studies of one federation, or of all."""
-    if federation not in ("", *site.federations):
-        raise UserError(f"--federation: choose one of {', '.join(site.federations)}")
-    names = [federation] if federation else site.federations
-    stores = {name: StudyStore(site.folder, site.records(name)) for name in names}
-    return [SiteStudy(site, name, one, kept) for name, one in stores.items() for kept in one.all()]
+    if federation not in ("", *state.federations):
+        raise UserError(f"--federation: choose one of {', '.join(state.federations)}")
+    chosen = [one for one in state.federations.values() if federation in ("", one.name)]
+    return [SiteStudy(state, records, kept) for records in chosen for kept in records.studies]
 
 
-def find_study(site: SiteFolder, digits: str, federation: str) -> SiteStudy:
+def find_study(state: SiteState, digits: str, federation: str) -> SiteStudy:
     """Returns the study whose hash begins with these digits."""
-    found = [one for one in studies_of(site, federation) if one.kept.sha256.startswith(digits)]
+    found = [one for one in studies_of(state, federation) if one.kept.sha256.startswith(digits)]
     if not found or len(digits) < SHORT:
         raise UserError(
             f"{printable(digits, 64)} is not the hash of a study at this site. Give at least "
-            f"{SHORT} digits, as fluffle site studies {site.folder} shows them."
+            f"{SHORT} digits, as fluffle site studies {state.site.folder} shows them."
         )
     if len(found) > 1:
         raise UserError(

@@ -1,7 +1,7 @@
 """Sums up a site's audit log: what has left for each study, for a data protection officer.
 
-If the site has begun a new audit log, the report still counts the earlier updates and their
-epsilon. But it lists only the new log's runs and other messages.
+If the site has begun a new audit log, the report still counts the earlier updates, their runs and
+their epsilon. But it lists only the new log's other messages.
 """
 
 from __future__ import annotations
@@ -27,6 +27,7 @@ from fluffle.site import audit_log
 from fluffle.site.policy.rules import SitePolicy
 from fluffle.site.studies.account_file import COUNT, is_update
 from fluffle.site.studies.approved_usage import Usage
+from fluffle.site.studies.logged_runs import LoggedRuns
 from fluffle.site.studies.other_federations import OtherFederations
 from fluffle.site.studies.patient_account import CHARGE, PatientAccount
 from fluffle.site.studies.privacy_text import patient_account_lines, site_budget_lines
@@ -34,6 +35,7 @@ from fluffle.site.studies.protection_text import protection_lines
 from fluffle.site.studies.review import Review, escape_unprintable
 from fluffle.site.studies.store import Decision, StoredStudy
 from fluffle.worker.files.reading_summary import format_count, format_names
+from fluffle.worker.tasks.task_hash_check import SHORT
 
 _KINDS = {
     ClientUpdate.type: "updates of the model",
@@ -44,7 +46,7 @@ _KINDS = {
     ClientFailed.type: "reports of a failure or a refusal",
     ReleasedError.kind: "released texts of errors",
 }
-#: The sheet lists only the newest assessments, so that it stays one page.
+#: The sheet lists only so many assessments or runs, so that it stays one page.
 _LISTED = 6
 
 
@@ -93,8 +95,7 @@ class StudyDisclosures:
     elsewhere: int = 0
     rho: float = 0.0
     account: PatientAccount = field(default_factory=PatientAccount)
-    #: The settings of each run.
-    runs: dict[str, dict[str, str]] = field(default_factory=dict)
+    runs: LoggedRuns = field(default_factory=LoggedRuns)
     #: The places of the data that runs have read, and the commands that have started the code.
     data: dict[str, None] = field(default_factory=dict)
     launchers: dict[str, None] = field(default_factory=dict)
@@ -138,6 +139,7 @@ class DisclosureReport:
             study.elsewhere += is_update(line)
             study.rho += line.get("rho") or 0.0
             study.account.add(line)
+            study.runs.add(line)
         if not audit_log.has_begun(log):
             return
         try:
@@ -163,10 +165,10 @@ class DisclosureReport:
         if what == "run" or (what == "event" and "study" in entry):
             self._study_of_run[run_id] = entry.get("study", "")
         study = self.studies[entry.get("study") or self._study_of_run.get(run_id, "")]
+        study.runs.add(entry)
         if what in ("sending", "event"):
             self._add_texts(entry, study)
         if what == "run":
-            study.runs[run_id] = dict(entry.get("settings", {}))
             if "data" in entry:
                 study.data[str(entry["data"])] = None
             study.starts[False] += "sandbox" not in entry  # up to 0.5.0, no process has a line
@@ -224,12 +226,16 @@ def _by_subject(entry: Mapping[str, Any]) -> dict[str, Any]:
 
 def disclosure_report(
     kept: StoredStudy,
+    others: Sequence[StoredStudy],
     site: str,
     stored: Sequence[Decision],
     policy: SitePolicy,
     disclosures: DisclosureReport,
 ) -> Review:
-    """Returns one page about a study. stored: the decisions, of which the log may lack some."""
+    """Returns one page about a study.
+
+    others: its other versions. stored: the decisions, of which the log may lack some.
+    """
     study = kept.study
     own = disclosures.studies[kept.sha256]
     by_time = {one.decided_at: one for one in [*stored, *own.decisions] if one.study == kept.sha256}
@@ -250,7 +256,7 @@ def disclosure_report(
     trains = not kept.only_validates or own.sent[ClientUpdate.type].count or own.elsewhere
     parts = {
         "decisions": decisions or ["none"],
-        "what was read at the site": [*_read(kept, own)],
+        "what was read at the site": [*_read(kept, own), *_runs(own.runs, others, disclosures)],
         "what has left the site": [*_sent_lines(own, disclosures.studies[""])],
         "isolation of the code": [
             _isolation(own.starts),
@@ -272,7 +278,8 @@ def _lacks(own: StudyDisclosures, without_study: StudyDisclosures) -> Iterator[s
     if own.elsewhere:
         yield (
             f"Earlier or other audit logs have {format_count(own.elsewhere, 'more update')} of "
-            "this study. Its epsilon includes them, but all else here is only from the present log."
+            "this study. Its epsilon and its runs include them, but all else here is only from the "
+            "present log."
         )
     if without_study.elsewhere:
         yield (
@@ -303,19 +310,31 @@ def _contents(entry: Mapping[str, Any]) -> Iterator[str]:
 
 
 def _read(kept: StoredStudy, own: StudyDisclosures) -> Iterator[str]:
-    if not (own.runs or own.starts.total() or own.sent[Statistics.kind].count):
-        yield (
-            "The present log has no reading."
-            if own.elsewhere
-            else "The running site has read nothing."
-        )
-        return
-    yield f"data: {format_names([*own.data], 5) or 'those of the approval'}"
-    if columns := kept.study.columns:
-        yield f"columns: {format_names([column.name for column in columns], 30)}"
-    runs = [*own.runs]
-    many = f"{len(runs):,}, from {runs[0]} to {runs[-1]}" if len(runs) > 2 else ""
-    yield f"runs: {many or ', '.join(runs) or 'none'}"
+    if own.runs.joined or own.starts.total() or own.sent[Statistics.kind].count:
+        yield f"data: {format_names([*own.data], 5) or 'those of the approval'}"
+        if columns := kept.study.columns:
+            yield f"columns: {format_names([column.name for column in columns], 30)}"
+    else:
+        yield "The running site has read nothing for this version of the study."
+
+
+def _runs(
+    own: LoggedRuns, others: Sequence[StoredStudy], disclosures: DisclosureReport
+) -> Iterator[str]:
+    listed = {
+        "runs": [*own.joined],
+        "runs that the site has refused, or could not join": own.declined,
+    }
+    for other in others:
+        runs = disclosures.studies[other.sha256].runs.joined
+        listed[f"runs of the version {other.sha256[:SHORT]}, which has its own report"] = [*runs]
+    for name, ids in listed.items():
+        if len(ids) > _LISTED:
+            yield f"{name}: {len(ids):,}, from {ids[0]} to {ids[-1]}"
+        elif ids:
+            yield f"{name}: {', '.join(ids)}"
+    if not any(listed.values()):
+        yield "The audit log has no run of this study in which the site has taken part."
 
 
 def _decision(decision: Decision, usage: Usage, is_logged: bool) -> Iterator[str]:

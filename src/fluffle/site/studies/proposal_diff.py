@@ -1,4 +1,4 @@
-"""Shows a person how a proposal differs from the study of this name that the site has approved."""
+"""Shows a person how a proposal differs from the versions that the site has seen before."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from difflib import unified_diff
+from itertools import takewhile
 
 from fluffle.base.errors import UserError
 from fluffle.schemas.study.allowed_variation import Variation, single_terms, term_or_default
@@ -15,36 +16,60 @@ from fluffle.schemas.wire.protection import is_protection, protects_as_approved
 from fluffle.site.studies.protection_text import cases_of, is_weaker, may_send_variates
 from fluffle.site.studies.review import PURPOSE, Review, column_cells, escape_unprintable
 from fluffle.site.studies.scope_text import role_of
-from fluffle.site.studies.store import StoredStudy
+from fluffle.site.studies.store import Decision, StoredStudy
 
 #: Comparing longer files can take minutes.
 _MAX_LINES = 5000
-CHANGES = "changes since the approved"
-CHANGED_FILES = "changes in the files since the approved"
+CHANGES = "changes since the"
+CHANGED_FILES = "changes in the files since the"
 #: Fields of ``Study`` and ``StoredStudy`` that have their own comparison below, or are no part of a
 #: proposal. All other fields are compared as plain values, so a new one cannot be forgotten.
 _OWN_COMPARISON = {"study", "files", "settings", "promises", "varies", "asked", "asked_evaluations"}
 _NOT_PROPOSED = {"sha256", "received_at", "decision", "is_retracted"}
 
 
-def approved_before(kept: StoredStudy, others: Sequence[StoredStudy]) -> StoredStudy | None:
-    """Returns the last approved study of this name, if a person may still approve ``kept``.
+def compared_versions(
+    kept: StoredStudy, others: Sequence[StoredStudy], decisions: Sequence[Decision]
+) -> list[StoredStudy]:
+    """Returns the versions with which a person who may approve ``kept`` should compare it.
 
-    others: the site's studies, in the order of their last changes.
+    One is the version last seen: the last that was approved or rejected, or else the one proposed
+    before. The other is the one last approved, so that no change can hide in a rejected version.
+    While it is approved, it comes first.
+
+    others: the study's other versions. decisions: all, the oldest first.
     """
-    approved = [one for one in others if one.approval and one.study.name == kept.study.name]
-    return approved[-1] if approved and not (kept.approval or kept.is_retracted) else None
+    if kept.approval or kept.is_retracted:
+        return []
+    by_hash = {one.sha256: one for one in others}
+    # A withdrawal is about all versions, so it does not show which of them was read.
+    read = [one for one in decisions if one.state != "withdrawn"]
+    # A version about which the site has decided does not follow the later ones.
+    before = takewhile(lambda one: one.study != kept.sha256, read)
+    earlier = [one for one in before if one.study in by_hash]
+    seen = [by_hash[one.study] for one in earlier] or sorted(
+        (one for one in others if one.received_at < kept.received_at and not one.decision),
+        key=lambda one: one.received_at,
+    )
+    if approved := [one for one in others if one.approval]:
+        found = [approved[-1], *seen[-1:]]
+    else:
+        withdrawn = [by_hash[one.study] for one in earlier if one.state == "approved"]
+        found = [*seen[-1:], *withdrawn[-1:]]
+    return [*{one.sha256: one for one in found}.values()]
 
 
-def with_changes(review: Review, kept: StoredStudy, others: Sequence[StoredStudy]) -> Review:
-    """Returns the review with the changes since ``approved_before``. Changed lines come last."""
-    if (old := approved_before(kept, others)) is None:
-        return review
+def with_changes(review: Review, kept: StoredStudy, compared: Sequence[StoredStudy]) -> Review:
+    """Returns the review with the changes since each of these versions. Changed lines come last."""
     first = {heading: lines for heading, lines in review.parts.items() if heading == PURPOSE}
-    first[f"{CHANGES} {old}"] = differences(old, kept, review.facts.get("site", "")) or ["none"]
-    changes = _changes(old.study.files, kept.study.files)
-    lines = [escape_unprintable(line.removesuffix("\n")) for line in changes]
-    last = {f"{CHANGED_FILES} {old}": lines} if lines else {}
+    last = {}
+    site = review.facts.get("site", "")
+    for old in compared:
+        since = f"{old.shown_state} {old}"
+        first[f"{CHANGES} {since}"] = differences(old, kept, site) or ["none"]
+        changes = _changes(old.study.files, kept.study.files)
+        if lines := [escape_unprintable(line.removesuffix("\n")) for line in changes]:
+            last[f"{CHANGED_FILES} {since}"] = lines
     return replace(review, parts=first | review.parts | last)
 
 
@@ -86,10 +111,11 @@ def _values(kept: StoredStudy, site: str) -> dict[str, object]:
 
 
 def _changed_amounts(old: StoredStudy, new: StoredStudy) -> Iterator[str]:
-    assert old.approval is not None, "only an approved study is compared"
+    offered = old.asked, old.default_evaluations
+    allowed = (old.approval.trainings, old.approval.evaluations) if old.approval else offered
     for use, amounts in {
-        "trainings": (new.asked, old.asked, old.approval.trainings),
-        "evaluations": (new.default_evaluations, old.default_evaluations, old.approval.evaluations),
+        "trainings": (new.asked, offered[0], allowed[0]),
+        "evaluations": (new.default_evaluations, offered[1], allowed[1]),
     }.items():
         now, asked, given = ("no limit" if most is None else f"{most:,}" for most in amounts)
         if len({*amounts}) > 1:

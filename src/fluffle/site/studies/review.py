@@ -57,9 +57,13 @@ class Review:
     #: The lines under each heading.
     parts: dict[str, list[str]]
     files: dict[str, list[str]]
+    #: What a person must read before all else.
+    warning: str = ""
 
     def lines(self) -> Iterator[str]:
         """Yields the lines for a terminal."""
+        if self.warning:
+            yield from (self.warning, "")
         yield from (f"{name:12}{text}" for name, text in self.facts.items())
         for heading, lines in self.parts.items():
             yield from ("", heading, *(f"  {line}" for line in lines))
@@ -76,6 +80,7 @@ class Review:
         files = (_section(heading, lines, "ol") for heading, lines in self.files.items())
         return render_template(
             "review.html",
+            warning=escape(self.warning),
             name=escape(self.facts["study"]),
             hash=escape(self.facts["hash"]),
             facts="\n".join(facts),

@@ -19,9 +19,11 @@ _PIECE_BYTES = 8 * MIB
 _RESERVE_BYTES = 16 * MIB
 
 
-def copy_model(ask: Ask, request: Save, folder: Path) -> Saved:
+def copy_model(ask: Ask, request: Save, folder: Path, outdated: Path | None = None) -> Saved:
     """Let the child save a version, and write its files into this folder, as ordinary files.
+    Earlier files stay until all new ones are there, because a withdrawal can end the child.
 
+    outdated: a file that describes the earlier ones. It is deleted before they are replaced.
     Raises: UserError if they do not fit on the disk; OSError; the errors of ``ask``.
     """
     saved = ask(request)
@@ -34,24 +36,28 @@ def copy_model(ask: Ask, request: Save, folder: Path) -> Saved:
     total = sum(saved.sizes.values())
     if total > shutil.disk_usage(folder).free - _RESERVE_BYTES:
         raise UserError(f"the model has {human_bytes(total)}, which do not fit into {folder}")
-    for name, size in saved.sizes.items():
-        _copy(ask, name, size, folder / name)
+    copies = {name: (folder / name).with_name(f".{Path(name).name}.new") for name in saved.sizes}
+    try:
+        for name, new in copies.items():
+            _copy(ask, name, saved.sizes[name], new)
+        if outdated is not None:
+            outdated.unlink(missing_ok=True)
+        for name, new in copies.items():
+            new.replace(folder / name)
+    finally:
+        for new in copies.values():
+            new.unlink(missing_ok=True)
     return saved
 
 
 def _copy(ask: Ask, name: str, size: int, target: Path) -> None:
     make_folders(target.parent)
-    new = target.with_name(f".{target.name}.new")
-    try:
-        with new.open("wb") as file:
-            for start in range(0, size, _PIECE_BYTES):
-                wanted = min(_PIECE_BYTES, size - start)
-                piece = ask(ReadChunk(name=name, start=start, size=wanted)).content
-                if len(piece) != wanted:
-                    raise InvalidReply(f"{name} does not have {size:,} bytes")
-                file.write(piece.data)
-            file.flush()
-            sync(file.fileno())
-        new.replace(target)
-    finally:
-        new.unlink(missing_ok=True)
+    with target.open("wb") as file:
+        for start in range(0, size, _PIECE_BYTES):
+            wanted = min(_PIECE_BYTES, size - start)
+            piece = ask(ReadChunk(name=name, start=start, size=wanted)).content
+            if len(piece) != wanted:
+                raise InvalidReply(f"{name} does not have {size:,} bytes")
+            file.write(piece.data)
+        file.flush()
+        sync(file.fileno())

@@ -2,6 +2,8 @@
 #   docker compose run --rm site site check /site    trains once and sends nothing
 #   docker compose up --detach                       starts it now and after every restart
 #   docker compose logs --follow                     its log
+#   docker compose run --rm --publish 127.0.0.1:8090:8090 site site page /site --address 0.0.0.0
+#                                                    serves its page
 name: fluffle-<lower>
 
 services:
