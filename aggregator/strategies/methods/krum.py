@@ -32,18 +32,12 @@ from fluffle.aggregator.strategies.arithmetic.buffered_updates import (
     rows_of,
 )
 from fluffle.aggregator.strategies.arithmetic.byzantine_bounds import RobustParameters
+from fluffle.aggregator.strategies.arithmetic.distances import distance_bounds, distances_from
 from fluffle.aggregator.strategies.arithmetic.staleness_weights import Staleness, constant
-from fluffle.aggregator.strategies.arithmetic.state_operations import (
-    Optimized,
-    is_non_trainable,
-    server_step,
-)
-from fluffle.aggregator.strategies.arithmetic.summation import Sum, blocks
-from fluffle.aggregator.strategies.base import State, model_of
+from fluffle.aggregator.strategies.arithmetic.state_operations import Optimized, server_step
+from fluffle.aggregator.strategies.arithmetic.summation import Sum
+from fluffle.aggregator.strategies.base import State
 from fluffle.schemas import ClientUpdate, Experiment
-
-#: The number of values, over all updates, that are compared at once: 512 KiB of float64.
-_SCRATCH = 2**16
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,10 +65,9 @@ class Krum(Optimized):
     def step(self, state: State) -> State:
         """Make the next version: x <- ServerOpt(x, mean of the chosen)"""
         numbers = positions_by_turn(state)
-        scores = self.scores(squared_distances(state, numbers))
         most = len(numbers) - self.bad_among(len(numbers))
         m = min(self.selected or most, most)
-        best = np.argsort(scores, kind="stable")[: max(1, m)]
+        best = self.ranking(state, numbers)[: max(1, m)]
         chosen = [numbers[i] for i in sorted(best)]
 
         def mean_of_chosen(key: str, part: slice) -> Sum:
@@ -87,6 +80,17 @@ class Krum(Optimized):
             mean_of_chosen,
             exact=lambda key: np.array(state[f"buffer/{numbers[best[0]]}/{key}"]),
         )
+
+    def ranking(self, state: State, numbers: list[int]) -> list[int]:
+        """Returns the places in ``numbers``, the best score first. An update's distances are
+        measured only if their bounds leave its rank open.
+        """
+        distances, upper = distance_bounds(state, numbers)
+        may_beat = np.less_equal.outer(self.scores(distances), self.scores(upper))
+        undecided = np.flatnonzero((may_beat & may_beat.T).sum(axis=1) > 1).tolist()
+        distances[undecided] = distances_from(state, numbers, undecided)
+        places: list[int] = np.argsort(self.scores(distances), kind="stable").tolist()
+        return places
 
     def scores(self, distances: Sum) -> Sum:
         """Returns the score s(i) of each update, from the squared distances between all pairs.
@@ -102,27 +106,6 @@ class Krum(Optimized):
 def _most_bad(updates: int) -> int:
     """Returns the largest f with 2 f + 3 <= updates."""
     return max(0, (updates - 3) // 2)
-
-
-def squared_distances(state: State, numbers: list[int]) -> Sum:
-    """Returns the squared distance between each pair of updates, shape (n, n), over
-    ``trainable`` tensors.
-
-    The function computes differences between updates. Inner products would be faster. But if one
-    update is very long, the rounding errors of inner products would hide the distances between the
-    other updates.
-    """
-    n = len(numbers)
-    distances = np.zeros((n, n))
-    for key, model in model_of(state).items():
-        if is_non_trainable(key):
-            continue
-        for part in blocks(model.size, max(1, _SCRATCH // n)):
-            rows = np.array(rows_of(state, numbers, key, part), np.float64)
-            for i in range(n - 1):
-                difference = rows[i + 1 :] - rows[i]
-                distances[i, i + 1 :] += np.einsum("jk,jk->j", difference, difference)
-    return distances + distances.T
 
 
 class _KrumParameters(RobustParameters):
