@@ -99,7 +99,7 @@ def spec_mismatch(
 
     known_as: readable names of the tensors, added to the text.
     """
-    for name in wanted | found:
+    for name in wanted | found if found != wanted else ():
         if found.get(name) != wanted.get(name):
             called = f" ({known_as[name]})" if known_as and name in known_as else ""
             there = found.get(name, "missing")

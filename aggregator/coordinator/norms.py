@@ -8,13 +8,14 @@ update's values and the model's values.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from itertools import pairwise
 from math import isfinite, sqrt
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
-from fluffle.aggregator.strategies.arithmetic.summation import blocks, squared_norm
+from fluffle.aggregator.strategies.arithmetic.summation import squared_norm
 from fluffle.schemas import Tensors
 from fluffle.schemas.tensors import Array, is_bounded, is_float, spec
 
@@ -73,7 +74,7 @@ def measure_batch(
     """Measure updates that were trained together. Their lengths are the same as by ``norms_of``,
     bit for bit. If an update has a value that is not finite, its result is None.
     """
-    if all(spec(tensors) == spec(updates[0]) for tensors in updates[1:]):
+    if all(one == other for one, other in pairwise(map(spec, updates))):
         lengths = _norms_of_block(updates, model, sends) if updates else []
     else:
         lengths = [norms_of(tensors, model, sends) for tensors in updates]
@@ -100,8 +101,7 @@ def _norms_of_block(block: Sequence[Tensors], model: Tensors, sends: str) -> lis
 def _all_squared(arrays: Sequence[Array], base: Array | None) -> list[float]:
     """Returns ``_squared`` of each array. Small arrays need only three calls of NumPy together."""
     first = arrays[0]
-    is_single = first.dtype == np.float32 and (base is None or base.dtype == np.float32)
-    if len(arrays) > 1 and is_single and 0 < first.size < _BLOCK:
+    if len(arrays) > 1 and _are_single(first, base) and 0 < first.size < _BLOCK:
         rows: NDArray[Any] = np.array(arrays).reshape(len(arrays), 1, -1)
         if base is not None:
             rows -= base.reshape(-1)
@@ -109,6 +109,10 @@ def _all_squared(arrays: Sequence[Array], base: Array | None) -> list[float]:
         if isfinite(sum(found)):
             return found
     return [_squared(array, base) for array in arrays]
+
+
+def _are_single(values: Array, base: Array | None) -> bool:
+    return values.dtype.type is np.float32 and (base is None or base.dtype.type is np.float32)
 
 
 def _is_delta(key: str, sends: str) -> bool:
@@ -119,20 +123,21 @@ def _squared(values: Array, base: Array | None) -> float:
     """Returns the result of ``squared_norm`` with about seven correct digits, in half the time.
     Seven digits are enough for a comparison with a limit.
     """
-    if values.dtype != np.float32 or (base is not None and base.dtype != np.float32):
+    if not _are_single(values, base):
         return squared_norm(values, base)
-    flat: NDArray[Any] = values.reshape(-1)
-    other: NDArray[Any] | None = None if base is None else base.reshape(-1)
+    flat: NDArray[Any] = values.ravel()
+    other: NDArray[Any] | None = None if base is None else base.ravel()
     total = 0.0
-    for part in blocks(flat.size, _AT_ONCE):
+    for start in range(0, flat.size, _AT_ONCE):
+        part = slice(start, start + _AT_ONCE)
         numbers = flat[part] if other is None else flat[part] - other[part]
         whole = numbers.size - numbers.size % _BLOCK
         if whole:
             rows = numbers[:whole].reshape(-1, 1, _BLOCK)
             for square in (rows @ rows.transpose(0, 2, 1)).reshape(-1).tolist():
                 total += square  # since Python 3.12, sum() rounds differently
-        if whole < numbers.size:
-            total += float(numbers[whole:] @ numbers[whole:])
+            numbers = numbers[whole:]
+        total += float(numbers.dot(numbers))
     # The square can overflow float32 although the length itself is valid.
     return total if isfinite(total) else squared_norm(values, base)
 

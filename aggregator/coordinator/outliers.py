@@ -80,6 +80,7 @@ class OutlierDetector:
         self._clients: deque[set[str]] = deque(maxlen=VERSIONS)
         self._firsts = {update.client: update for update in firsts}
         self._medians: dict[str, float] = {}
+        self._maxima: dict[str, float] = {}
         self._scales: dict[str, float] = {}
         self._model_length: float | None = None
         for records in versions:
@@ -94,6 +95,7 @@ class OutlierDetector:
             for record in sorted(records, key=lambda record: client_order(record.client)):
                 self.note(record)
         self._medians.clear()
+        self._maxima.clear()
         self._scales.clear()
         self._model_length = None
 
@@ -134,7 +136,7 @@ class OutlierDetector:
         """
         firsts = [first.norms.get(group, 0.0) for first in self._firsts.values()]
         held = [record.norms.get(group, 0.0) for record in buffer.records]
-        longest = max([0.0, *self._column(group), *held])
+        longest = max([self._longest(group), *held])
         return median_low(firsts or [0.0]), self._scale(group, buffer.model), longest
 
     def _has_witnesses(self, update: UpdateRecord, group: str) -> bool:
@@ -164,7 +166,7 @@ class OutlierDetector:
             return recent if has_enough else inf
         most = reach(at_first, scale)
         if has_enough and any(update.client in clients for clients in self._clients):
-            at_first = min(at_first, float(self._column(group).max()))
+            at_first = min(at_first, self._longest(group))
         if has_enough and is_site(update.client):
             at_first = min(at_first, most)
         return max(at_first, recent)
@@ -199,6 +201,11 @@ class OutlierDetector:
             column = self._column(name)
             self._medians[name] = float(np.median(column)) if len(column) else 0.0
         return self._medians[name]
+
+    def _longest(self, group: str) -> float:
+        if group not in self._maxima:
+            self._maxima[group] = float(self._column(group).max(initial=0.0))
+        return self._maxima[group]
 
     def _column(self, name: str) -> Sum:
         return np.concatenate([np.zeros(0), *(v[name] for v in self._versions if name in v)])

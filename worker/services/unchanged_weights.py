@@ -23,8 +23,9 @@ def why_unchanged(step: TrainClient, trained: TrainingResult) -> str | None:
     names = [name for name in trained.tensors if name.startswith("trainable/") and name in base]
     if not names:
         return None
-    pairs = [(trained.tensors[name], base[name]) for name in names]
-    starts = ((new.flat[:_FIRST_VALUES], old.flat[:_FIRST_VALUES]) for new, old in pairs)
+    pairs = ((trained.tensors[name], base[name]) for name in names)
+    first = slice(_FIRST_VALUES)
+    starts = ((trained.tensors[name].flat[first], base[name].flat[first]) for name in names)
     if not all(np.array_equal(new, old) for new, old in chain(starts, pairs)):
         return None
     if trained.extra and not step.model.plan.asks:  # a user's method may send only its extras

@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Collection, Mapping
+from functools import lru_cache
 from pathlib import Path
 from typing import Any
 from urllib.parse import unquote
@@ -26,6 +27,7 @@ from numpy.typing import NDArray
 from fluffle.base.durable_files import replacing_file
 from fluffle.base.errors import printable
 from fluffle.schemas import Tensors, UserError
+from fluffle.schemas.codec import MAX_TENSORS
 from fluffle.schemas.other_names import advice_for
 from fluffle.schemas.tensors import DTYPES, dtype_name, is_bounded, is_float
 from fluffle.worker.tasks.running_statistics import stated_statistics, statistics_in
@@ -63,6 +65,7 @@ def _escaped(character: str) -> str:
     return "".join(f"-{byte:02X}" for byte in character.encode(errors="surrogatepass"))
 
 
+@lru_cache(MAX_TENSORS)  # each training asks for each name
 def own_name(name: str) -> str:
     """Returns the own name of the array that has this name in messages.
 
@@ -75,6 +78,7 @@ def own_name(name: str) -> str:
     return key
 
 
+@lru_cache(MAX_TENSORS)
 def bits_of(name: str) -> str:
     """Returns the dtype of the array whose bits this tensor has; "" for any other tensor."""
     marked = _MARKED.match(name.partition("/")[2])
@@ -172,13 +176,13 @@ def _copied(key: object, value: Any, source: str) -> NDArray[Any]:
         array = np.array(_from_torch(value) if hasattr(value, "detach") else value)
     except (TypeError, ValueError, RuntimeError):  # ragged, sparse, quantised, or without values
         array = np.array(None)
-    if dtype_name(array) not in DTYPES:
-        kind = getattr(value, "dtype", type(value).__name__)
-        raise UserError(
-            f"{source}: {key!r} ({kind}) is not a dense array of {', '.join(DTYPES)}. Convert it, "
-            "or leave it out."
-        )
-    return array.astype(DTYPES[dtype_name(array)], copy=False)
+    if (dtype := DTYPES.get(dtype_name(array))) is not None:
+        return array.astype(dtype, copy=False)
+    kind = getattr(value, "dtype", type(value).__name__)
+    raise UserError(
+        f"{source}: {key!r} ({kind}) is not a dense array of {', '.join(DTYPES)}. Convert it, "
+        "or leave it out."
+    )
 
 
 def _from_torch(tensor: Any) -> Any:

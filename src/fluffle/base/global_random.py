@@ -4,6 +4,7 @@ from them, and all threads of a process share them.
 
 from __future__ import annotations
 
+import ctypes
 import random
 import secrets
 import sys
@@ -163,8 +164,11 @@ def _seed_numpy(seed: int) -> Restore:
 
 
 def _numpy_position() -> object:
-    state: Any = np.random.get_state()
-    return (state[1].tobytes(), state[2:]) if isinstance(state, tuple) else repr(state)
+    bits = cast("Any", np.random).get_bit_generator()
+    if type(bits) is not np.random.MT19937:
+        return repr(bits.state)
+    # ``state`` copies the 624 words and the position one by one, which takes 100 times as long.
+    return ctypes.string_at(bits.ctypes.state_address, 4 * (624 + 1))
 
 
 _PYTHON = _Generator("Python", _seed_python, random.getstate)

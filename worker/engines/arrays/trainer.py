@@ -303,13 +303,16 @@ class ArrayTrainer:
         decides which arrays are trainable, whichever process or release has made it.
         """
         arrays = copied_arrays(local, "the weights that train() returned")
-        if unknown := arrays.keys() - wanted.keys():
-            lacks = "weights() does not" if wanted is self._spec else "the turn's submodel lacks it"
-            raise UserError(f"train() returned {sorted(unknown)[0]!r}, but {lacks}")
+        if spec(arrays) != wanted:
+            if unknown := arrays.keys() - wanted.keys():
+                is_whole = wanted is self._spec
+                lacks = "weights() does not" if is_whole else "the turn's submodel lacks it"
+                raise UserError(f"train() returned {sorted(unknown)[0]!r}, but {lacks}")
+            arrays = {key: self._as_declared(key, arrays, wanted) for key in wanted}
         found = {}
         for name in model_groups(base):
             key = own_name(name)
-            found[name] = as_tensor(name, self._as_declared(key, arrays, wanted))
+            found[name] = as_tensor(name, arrays[key])
             if key in self._statistics and name.startswith("trainable/"):
                 self._shared.warn(
                     "This run began with running statistics among its trainable weights, so their "
