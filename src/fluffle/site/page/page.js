@@ -109,8 +109,13 @@ function file([heading, lines]) {
 }
 
 function table([heads, ...rows]) {
-  const row = (tag, cells) => element("tr", "", cells.map((cell) => element(tag, "", cell)));
-  return element("table", "", row("th", heads), rows.map((cells) => row("td", cells)));
+  const cell = (content, place) => {
+    const made = element("td", "", content);
+    made.dataset.heading = content && heads[place]; // a phone shows it before the value
+    return made;
+  };
+  const head = element("thead", "", element("tr", "", heads.map((text) => element("th", "", text))));
+  return element("table", "", head, element("tbody", "", rows.map((cells) => element("tr", "", cells.map(cell)))));
 }
 
 function result({ title, rows, notes }) {
