@@ -130,6 +130,7 @@ class Leader:
             *([self._traces] if self._traces else []),
             status.troubles,
             status.waits,
+            status.evaluator,
             status,
             *observers,
         )

@@ -74,7 +74,7 @@ class Participants(Observer):
         self, coordinator: Coordinator, ledger: Ledger, port: AggregatorPort, run: RunContext
     ) -> None:
         experiment = coordinator.experiment
-        self.presence = Presence(run.now, coordinator.workers.is_silent)
+        self.presence = Presence(run.now, coordinator.workers.is_silent, {*experiment.residents})
         other_sites = chain(*ledger.departures().values(), experiment.validators)
         self.senders = SenderPermissions(experiment, other_sites, port.is_site, port.user)
         #: The headers that name the run's task. They travel with each plan.
@@ -151,10 +151,11 @@ class Participants(Observer):
             self._coordinator.on_queue(*depth)
 
     def on_answer(self, message: FromWorker, envelope: Envelope) -> None:
-        """Note what a site's answer says about the site."""
+        """Note what an answer says about its worker or site."""
         site = site_of(message.worker) if isinstance(message, Evaluation) else message.client
         site = site or ""
         if site not in self._experiment.residents:
+            self.presence.answered(message.worker)
             return
         is_for_this_leader = message.run == self._coordinator.run
         self.presence.saw(site)
@@ -193,6 +194,7 @@ class Participants(Observer):
         if event.kind == "evaluating":
             if self.senders.may_speak_for(None, envelope.user_id):
                 self._coordinator.on_evaluator()
+                self.presence.evaluator_heard_at = self._clock()
                 if event.version is not None:
                     self._ledger.record_announcement(event.worker, event.version)
             return []

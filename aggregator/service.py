@@ -13,6 +13,7 @@ from fluffle.aggregator.coordinator.client_selector import Arrival, Selector
 from fluffle.aggregator.coordinator.coordinator import Coordinator
 from fluffle.aggregator.disk_space import Disk, free_bytes, other_models
 from fluffle.aggregator.leader import Leader
+from fluffle.aggregator.ledger.client_rows import save_names
 from fluffle.aggregator.ledger.corruption_checks import diagnose_damage
 from fluffle.aggregator.ledger.disk import explain_write_errors
 from fluffle.aggregator.ledger.experiment_and_environment import write_record
@@ -294,6 +295,7 @@ class AggregatorService:
         self._leader = self._lead_run(newest)
         with explain_write_errors(self.folder):
             write_record(self.folder, experiment, self._run.data)
+            save_names(self.folder, self._run.client_names)
         if not restored:
             self._leader.start(initial)
 

@@ -14,6 +14,7 @@ from pathlib import Path
 from fluffle.aggregator.ledger.change_capture import RecordingConnection, Replicator
 from fluffle.aggregator.ledger.checksum import break_seal, seal
 from fluffle.aggregator.ledger.disk import folder_deleted_error, make_folder, write_error
+from fluffle.aggregator.ledger.leader_file import LeaderFile
 from fluffle.aggregator.ledger.orphan_files import refuse_without_run
 from fluffle.aggregator.ledger.reader import LEDGER, DamagedLedger, LedgerReader, is_damage
 from fluffle.aggregator.ledger.schema import migrate, schema_of
@@ -32,6 +33,8 @@ class Database(LedgerReader):
     """The database of one run, open for writing."""
 
     _closed = False
+    #: From the start of this process's epoch on.
+    _leader_file: LeaderFile | None = None
 
     def __init__(
         self,
@@ -84,6 +87,8 @@ class Database(LedgerReader):
         if not self._closed:
             self._closed = True
             seal(self.folder / LEDGER, self.durable)
+        if self._leader_file is not None:
+            self._leader_file.close()
 
     def _refuse_damage(self) -> None:
         """Refuse a damaged ledger, because SQLite would silently drop records or use wrong

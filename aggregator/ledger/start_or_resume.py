@@ -10,6 +10,7 @@ from fluffle.aggregator.ledger.database import Database
 from fluffle.aggregator.ledger.earlier import repeated_defaults
 from fluffle.aggregator.ledger.experiment_and_environment import numeric_platform
 from fluffle.aggregator.ledger.facts.epsilon import new_secrets
+from fluffle.aggregator.ledger.leader_file import LeaderFile
 from fluffle.aggregator.ledger.orphan_files import refuse_newer, refuse_without_run
 from fluffle.aggregator.ledger.provenance import check_unchanged
 from fluffle.aggregator.ledger.resume_settings import difference_of, with_original_defaults
@@ -119,6 +120,7 @@ class RunEntry(Database):
             if newer_than is not None and newer_than >= int(self.meta["run_started"]):
                 self._set(run_started=newer_than + 1)
         self._entered = None
+        self._leader_file = LeaderFile(self.folder)
 
     def _check_same(self, stored: Experiment, given: Experiment, clock: str) -> None:
         """Check that the folder's run has the same experiment and clock."""

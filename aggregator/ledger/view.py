@@ -16,9 +16,9 @@ from pathlib import Path
 from statistics import median
 from typing import Any, Literal, NamedTuple
 
-from fluffle.aggregator.ledger.checksum import is_sealed
 from fluffle.aggregator.ledger.corruption_checks import diagnose_damage
 from fluffle.aggregator.ledger.facts import totals
+from fluffle.aggregator.ledger.facts.divergence import diverged_at
 from fluffle.aggregator.ledger.facts.link_limit import link_advice
 from fluffle.aggregator.ledger.facts.machines import Machine, machines
 from fluffle.aggregator.ledger.facts.personal_models import (
@@ -34,6 +34,7 @@ from fluffle.aggregator.ledger.facts.sites import Site, sites
 from fluffle.aggregator.ledger.facts.totals import Traffic, UpdateSums
 from fluffle.aggregator.ledger.facts.worker_totals import WorkerTotals, add_work
 from fluffle.aggregator.ledger.reader import LEDGER, LedgerReader
+from fluffle.aggregator.ledger.run_life import Recorded, life_in
 from fluffle.schemas import Experiment, UserError
 from fluffle.schemas.metrics.client_spread import CLIENT, OF_GLOBAL, OF_OWN, OF_SITES
 from fluffle.schemas.metrics.site_metrics import is_mean
@@ -55,10 +56,12 @@ class RunFacts:
     """
 
     run_id: str
-    #: "running", "stopped", "finished", "failed" or "aborted".
+    #: As in ``Life``.
     status: str
     #: The reason why the run ended, in one line.
     detail: str
+    #: The version at which the run has diverged; None if it has not.
+    diverged_at: int | None
     experiment: Experiment
     virtual: bool
     epoch: int
@@ -217,8 +220,9 @@ def read_run_facts(ledger: LedgerReader, before: RunFacts | None = None) -> RunF
             metrics = metrics | exported_metrics(ledger)
     return RunFacts(
         run_id=meta["run_id"],
-        status=status_of(ledger.folder, meta["status"]),
+        status=life_in(ledger.folder, Recorded.of(ledger)).status,
         detail=meta.get("detail", ""),
+        diverged_at=diverged_at(ledger),
         experiment=ledger.experiment,
         virtual=meta.get("clock") == "virtual",
         epoch=int(meta.get("epoch", 0)),
@@ -336,10 +340,3 @@ def newest_failures(ledger: LedgerReader, most: int) -> list[tuple[str, str, str
 
 def _last_row(ledger: LedgerReader, table: str) -> int:
     return int(ledger.query(f"SELECT COALESCE(MAX(rowid), 0) FROM {table}")[0][0])
-
-
-def status_of(folder: Path, recorded: str) -> str:
-    """Returns the run's status. If the ledger's status is "running" but no aggregator has the run
-    open, returns "stopped".
-    """
-    return "stopped" if recorded == "running" and is_sealed(folder / LEDGER) else recorded

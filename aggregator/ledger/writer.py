@@ -483,6 +483,8 @@ class Ledger(RunEntry):
             self._forget_buffer()
             self._set(status=status, detail=detail, elapsed_s=elapsed_s)
             self._set(unfinished=" ".join(unfinished))
+        if self._leader_file is not None:
+            self._leader_file.remove()
 
     def close(self) -> None:
         """Close all files. A second call does no harm."""

@@ -14,7 +14,9 @@ from contextlib import suppress
 from itertools import islice
 
 from fluffle.aggregator.coordinator.coordinator import Coordinator
+from fluffle.aggregator.ledger.client_rows import shown_name
 from fluffle.aggregator.observers.base import Observer
+from fluffle.aggregator.observers.evaluator_watch import EvaluatorWatch
 from fluffle.aggregator.observers.presence import Presence
 from fluffle.aggregator.observers.stall_signals import StallSignals
 from fluffle.aggregator.observers.wait_messages import WaitLog
@@ -47,8 +49,9 @@ class StatusObserver(Observer):
         self._run = run
         self._file = run.folder / LIVE
         self._due = time.monotonic() + EVERY_S
-        #: Two observers that the leader must call, too.
+        #: Three observers that the leader must call, too.
         self.waits = WaitLog(coordinator, presence, run)
+        self.evaluator = EvaluatorWatch(coordinator, presence, run.now)
         self.troubles = StallSignals(time.monotonic if run.clock == "virtual" else run.now)
 
     def tick(self) -> None:
@@ -84,6 +87,8 @@ class StatusObserver(Observer):
         filled, goal = _buffer_progress(experiment, held)
         evaluated = coordinator.evaluations.newest
         trouble = self._port.waits()
+        oldest = [*islice(turns.values(), MAX_NAMED)]
+        trainers = presence.trainers({turn.client: issued for turn, issued in oldest})
         return RunStatus.model_construct(
             run_id=coordinator.run.run_id,
             epoch=coordinator.run.epoch,
@@ -111,11 +116,13 @@ class StatusObserver(Observer):
                     client=turn.client,
                     version=max(0, turn.version),
                     for_s=max(0.0, now - issued),
-                    worker=presence.trainer_of(turn.client, issued),
+                    worker=trainers.get(turn.client),
+                    name=self._name_of(turn.client),
                 )
-                for turn, issued in islice(turns.values(), MAX_NAMED)
+                for turn, issued in oldest
             ],
             workers=presence.workers,
+            pooled_workers=presence.pooled_workers,
             slots=presence.slots,
             present=[
                 Participant.model_construct(
@@ -129,6 +136,7 @@ class StatusObserver(Observer):
             ],
             evaluated_version=evaluated.version if evaluated else None,
             metrics=dict(evaluated.metrics) if evaluated else {},
+            diverged_at=evaluated.version if evaluated and evaluated.diverged else None,
             best_by=(experiment.experiment.best_by or "")[:400],
             depths={
                 name: QueueDepth.model_construct(ready=ready, consumers=consumers)
@@ -140,10 +148,16 @@ class StatusObserver(Observer):
             pause_s=self.troubles.pause_s,
             longest_pause_s=self.troubles.longest_pause_s,
             missing_sites=self.waits.sentences()[:400],
+            missing_evaluator=self.evaluator.sentence() if self._run.clock == "real" else "",
             rests=coordinator.rest.since is not None,
             busy=self.troubles.busy,
             slow_link=self._slow_link()[:400],
         )
+
+    def _name_of(self, client: str) -> str:
+        names = self._run.client_names
+        is_named = client.isdecimal() and int(client) < len(names)
+        return shown_name(names[int(client)]) if is_named else ""
 
     def _slow_link(self) -> str:
         experiment = self._coordinator.experiment

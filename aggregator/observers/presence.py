@@ -8,7 +8,7 @@ from __future__ import annotations
 import logging
 import math
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Container, Mapping
 from itertools import islice
 
 from fluffle.aggregator.observers.slow_links import SlowLinks
@@ -30,18 +30,24 @@ SILENT_S = 60.0
 MAX_REMEMBERED = 10_000
 #: The progress of a transfer is shown for this time, in seconds, unless a newer message arrives.
 _TRANSFER_S = 30.0
+#: The broker's count of workers may be so many seconds old.
+_COUNTED_S = 6.0
 
 
 class Presence:
     """Logs workers and sites that join or leave, and lists those that are present."""
 
     def __init__(
-        self, clock: Callable[[], float], is_silent: Callable[[str, float], bool] = lambda *_: False
+        self,
+        clock: Callable[[], float],
+        is_silent: Callable[[str, float], bool] = lambda *_: False,
+        sites: Container[str] = (),
     ) -> None:
         """clock: returns the time in seconds since an arbitrary moment.
-        is_silent: as ``Workers.is_silent``, which alone decides whether a pooled worker is there.
+        is_silent: as ``Workers.is_silent``. sites: the names of those who take no turns.
         """
         self._is_silent = is_silent
+        self._sites = sites
         self._clock = clock
         #: The slots of each present worker, in the order of their last messages.
         self._slots: dict[str, int] = {}
@@ -50,6 +56,9 @@ class Presence:
         self._trainers: dict[str, tuple[str, float]] = {}
         #: For each name: the time of the last message, in Unix time.
         self.last_heard: dict[str, float] = {}
+        #: The same for each present worker, and for any evaluator, by ``clock``.
+        self._heard: dict[str, float] = {}
+        self.evaluator_heard_at = -math.inf
         #: For each worker that cannot take part: the reason.
         self._unable: dict[str, str] = {}
         #: The workers that have stood by.
@@ -71,6 +80,11 @@ class Presence:
         return len(self._present())
 
     @property
+    def pooled_workers(self) -> int:
+        """The number of present workers that are no sites."""
+        return sum(name not in self._sites for name in self._present())
+
+    @property
     def slots(self) -> int:
         """The number of slots of all present workers together."""
         return sum(self._present().values())
@@ -78,7 +92,14 @@ class Presence:
     def _present(self) -> dict[str, int]:
         now = self._clock()
         # Displays call this from other threads.
-        return {n: slots for n, slots in self._slots.copy().items() if not self._is_silent(n, now)}
+        heard = self._heard.copy()
+        found = {n: slots for n, slots in self._slots.copy().items() if not self._is_silent(n, now)}
+        # A killed worker says nothing, but the broker counts it no longer.
+        pooled = sorted((n for n in found if n not in self._sites), key=lambda n: -heard.get(n, 0))
+        for name in () if self.takers is None else pooled[self.takers :]:
+            if now - heard.get(name, now) > _COUNTED_S:
+                del found[name]
+        return found
 
     def newest(self, most: int) -> list[tuple[str, int, float]]:
         """For each present worker, returns its name, its slots and the time of its last message.
@@ -87,12 +108,18 @@ class Presence:
         newest = islice(reversed(self._present().items()), most)
         return [(name, slots, self.last_heard.get(name, 0.0)) for name, slots in newest]
 
-    def trainer_of(self, client: str, since: float) -> str | None:
-        """Returns the name of the worker that trains this client. Returns None if no worker has
-        reported a training of this client after ``since``.
+    def trainers(self, issued: Mapping[str, float]) -> dict[str, str]:
+        """Returns for these clients the present workers that have reported to train them.
+
+        issued: for each client, when it has got its turn.
         """
-        worker, at = self._trainers.get(client, (None, since))
-        return worker if at >= since else None
+        present = self._present()
+        reports = {client: self._trainers[client] for client in issued if client in self._trainers}
+        return {
+            client: worker
+            for client, (worker, at) in reports.items()
+            if at >= issued[client] and worker in present
+        }
 
     def transfer_of(self, name: str) -> str:
         """Returns how far the download or upload of a worker or site is; "" if it has none."""
@@ -104,6 +131,12 @@ class Presence:
         self._transfers.pop(client, None)
         if client in self.last_heard or len(self.last_heard) < MAX_REMEMBERED:
             self.last_heard[client] = time.time()
+
+    def answered(self, worker: str) -> None:
+        """Record that a pooled worker has answered a turn."""
+        if worker in self._slots and worker not in self._sites:
+            self._heard[worker] = self._clock()
+            self.last_heard[worker] = time.time()
 
     def hear(
         self, event: Event, device: str = "", progress: TransferProgress | None = None
@@ -125,6 +158,7 @@ class Presence:
                     _log.warning(said, extra={"kind": "unable"})
         elif event.kind == "left":
             self.trained_on.pop(event.worker, None)
+            self._heard.pop(event.worker, None)
             if self._slots.pop(event.worker, None) is not None and not event.reason:
                 self._tell(f"worker {event.worker} left")
             elif event.reason and len(self._on_standby) < MAX_REMEMBERED:
@@ -135,6 +169,7 @@ class Presence:
             slots = event.slots or 1
             before = self._slots.pop(event.worker, None)
             self._slots[event.worker] = slots
+            self._heard[event.worker] = self._clock()
             if device:
                 self.trained_on[event.worker] = device
             if progress:

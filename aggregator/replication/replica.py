@@ -48,6 +48,7 @@ from types import MappingProxyType
 
 from fluffle.aggregator.ledger.change_capture import RecordingConnection, WatchedStore
 from fluffle.aggregator.ledger.disk import make_folder
+from fluffle.aggregator.ledger.leader_file import LeaderFile
 from fluffle.aggregator.ledger.weights_store import StaleLeader
 from fluffle.aggregator.replication.log_entry import (
     ENTRY,
@@ -98,6 +99,8 @@ class Replica:
         self._folder = folder
         self._run = folder.absolute().name
         self._mirror = FolderMirror(folder)
+        # As long as a standby follows it, a run goes on.
+        self._leader_file = LeaderFile(folder)
         self.store = WatchedStore(folder)
         #: The last valid entry. None if this entry is not known.
         self._at = position_of(self._mirror.db)
@@ -224,6 +227,7 @@ class Replica:
         self._thread.join()
         if self._lock is not None:
             self._mirror.close()
+            self._leader_file.close()
             os.close(self._lock)
             self._lock = None
 

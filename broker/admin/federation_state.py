@@ -46,6 +46,8 @@ class FederationView:
     rejected: int | None = None
     #: Whether an aggregator leads; None if unknown.
     led: bool | None = None
+    #: Whether somebody takes the updates, as only a leader does; None if unknown.
+    takes_updates: bool | None = None
     #: The newest model in the stream for workers that start later.
     newest: Envelope | None = None
     unseen: list[str] = field(default_factory=list)
@@ -62,6 +64,8 @@ def inspect_federation(url: str, federation: str = "fluffle") -> FederationView:
         view.updates = _depth(session, names.updates.name, view)
         view.rejected = _depth(session, names.rejected.name, view)
         view.led = _is_led(session, names.aggregator.name, view)
+        if view.led is None and view.updates is not None:
+            view.takes_updates = _is_led(session, names.updates.name, view)
         view.newest = _newest(session, names.latest_model.name, view)
     return view
 

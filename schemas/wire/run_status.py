@@ -44,6 +44,8 @@ class OpenTurn(_Part):
     for_s: Seconds
     #: The worker that trains the client, if known.
     worker: _Text | None = None
+    #: The client's name in its data, if the leader knows one.
+    name: _Text = ""
 
 
 class Participant(_Part):
@@ -109,9 +111,13 @@ class RunStatus(_Part):
     workers: Count
     slots: Count
     present: Annotated[list[Participant], Field(max_length=MAX_NAMED)]
+    #: How many of ``workers`` take turns, and are no sites.
+    pooled_workers: Count = 0
     #: The last evaluation.
     evaluated_version: Count | None = None
     metrics: Metrics = Field(default_factory=dict)
+    #: That version, if its loss is not finite.
+    diverged_at: Count | None = None
     #: ``experiment.best_by``; empty if it is not set.
     best_by: _Text = ""
     #: The queues of the federation, as last seen by the leader.
@@ -126,6 +132,8 @@ class RunStatus(_Part):
     longest_pause_s: Seconds = 0.0
     #: For whom the next version waits, or without which sites the run goes on.
     missing_sites: _Text = ""
+    #: What to do if an evaluation is overdue.
+    missing_evaluator: _Text = ""
     #: Whether an endless run rests, because no site has new data.
     rests: bool = False
     #: Who spends most of its time on transfers, and the key that helps.

@@ -10,13 +10,13 @@ from contextlib import contextmanager, nullcontext
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from fluffle.aggregator.ledger.client_rows import stored_names
 from fluffle.base import logs
 from fluffle.base.command_lines import called_from_python
 from fluffle.base.errors import OneLine
 from fluffle.config.python_arguments import Source, resolve
 from fluffle.config.task_defaults import Folders
 from fluffle.plugins.user_code import forget_changed
-from fluffle.results.clients_file import stored_names
 from fluffle.results.missing_libraries import warn_of_missing
 from fluffle.results.run_folders import run_folder
 from fluffle.run_object import Run, keep_task

@@ -132,14 +132,14 @@ class Run:
     @property
     def summary(self) -> dict[str, Any]:
         """The summary that ``fluffle run --json`` prints."""
-        if self.status != "running" and (kept := stored_summary(self.folder)):
+        if self.status not in ("running", "interrupted") and (kept := stored_summary(self.folder)):
             return kept
         with open_ledger(self.folder) as ledger:
             return {**summarise(ledger), "folder": str(self.folder)}
 
     @property
     def status(self) -> str:
-        """One of "running", "stopped", "finished", "failed" and "aborted"."""
+        """One of "running", "stopped", "interrupted" (killed), "finished", "failed", "aborted"."""
         return self._facts.status
 
     @property

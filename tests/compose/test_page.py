@@ -53,7 +53,7 @@ def test_only_the_owner_and_the_services_can_read_the_run(stack):
 def test_the_page_sees_the_broker_and_who_works_there(stack):
     def shown() -> bool:
         seen = event(stack.page_port, "/events?run=federation%20fluffle")["run"]
-        there = seen["broker"]["state"] == "there" and not seen["broker"]["unseen"]
+        there = seen["broker"]["state"] == "there" and bool(seen["depths"])
         return there and bool(seen["live"]) and seen["live"]["workers"] >= 1
 
     stack.wait_for("the page to see the federation", shown)

@@ -11,9 +11,10 @@ from tests.docs import ROOT
 UNIX_TIME = {"time.time", "time.time_ns", "datetime.now", "datetime.datetime.now"}
 #: These compute with a date that another process or machine has written.
 WITH_DATES = {
+    "aggregator/ledger/run_life.py",
     "broker/rabbitmq/amqp/oauth_token.py",
     "src/fluffle/commands/status.py",
-    "src/fluffle/monitor/stall_diagnosis.py",
+    "src/fluffle/monitor/live/broker_reader.py",
     "src/fluffle/site/service/request_handler.py",
     "src/fluffle/site/setup/certificates.py",
     "worker/data/file_watch.py",

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import re
 import shutil
 import time
-from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
 
@@ -17,8 +15,11 @@ from fluffle.broker.topology import Topology
 from fluffle.commands.status import folder_status
 from fluffle.schemas.wire.run_status import OpenTurn, Participant, RunStatus
 from tests.aggregator.scripted_sites import SiteFederation
-from tests.browser import Browser, chromium
-from tests.integration.processes import Start, Started, verified, wait_for_version, wait_until
+from tests.browser import Browser
+from tests.integration.processes import Start, verified, wait_for_version, wait_until
+from tests.live_page import CUT_OFF, SHOWN, WIDER, seen, served, texts
+from tests.live_page import browser as browser
+from tests.live_page import window as window
 from tests.monitor.crowded_run import MARKUP, write_crowd
 from tests.node import Node
 from tests.runs import write_run
@@ -26,19 +27,8 @@ from tests.toy import write_toy
 
 pytestmark = pytest.mark.rabbitmq
 
-#: The version and the status that a reader sees.
-SHOWN = """
-const version = document.querySelector('.tile b');
-return [version ? parseInt(version.textContent.replace(/,/g, '')) : -1,
-        document.getElementById('status').textContent];
-"""
 #: What only the leader knows.
 IN_HAND = ("at work", "open buffer", " of 6", "assignments", "last heartbeat", "In flight")
-#: Tables that can only be read by scrolling sideways, and tiles whose text does not fit.
-CUT_OFF = """
-return [...document.querySelectorAll('.scroll, .tile > *')]
-  .filter(one => one.scrollWidth > one.clientWidth).map(one => one.textContent);
-"""
 BY_VERSION = """
 const along = document.getElementById('along');
 along.value = 'version';
@@ -51,36 +41,6 @@ svg.scrollIntoView({block: 'center'});
 const box = svg.getBoundingClientRect();
 return [box.left + 5, box.top + box.height / 2];
 """
-WIDER = "return document.documentElement.scrollWidth - document.documentElement.clientWidth"
-
-
-@pytest.fixture(scope="module")
-def window(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Browser]:
-    with chromium(tmp_path_factory.mktemp("browser")) as one:
-        yield one
-
-
-@pytest.fixture
-def browser(window: Browser) -> Iterator[Browser]:
-    """The window, without a page, messages or a screen size of an earlier test."""
-    window.console()
-    yield window
-    window.open("about:blank")
-    window.command("Emulation.clearDeviceMetricsOverride")
-    window.command("Emulation.setEmulatedMedia", features=[])
-
-
-def seen(browser: Browser) -> str:
-    """What a reader reads."""
-    return str(browser.evaluate("return document.body.innerText"))
-
-
-def served(watch: Started) -> str:
-    """Where its page is, once it says so."""
-    wait_until(lambda: "Watching at" in watch.output, watch)
-    found = re.search(r"http://\S+", watch.output)
-    assert found is not None
-    return found[0]
 
 
 @pytest.mark.nightly
@@ -109,7 +69,7 @@ def test_the_page_moves_with_a_run_and_through_the_aggregators_kill(
     wait_until(lambda: browser.evaluate(SHOWN)[0] >= 5, watch, aggregator, worker)
     aggregator.kill()
     aggregator.wait()
-    wait_until(lambda: "it has ended, or hangs" in seen(browser), watch)
+    wait_until(lambda: "The aggregator is gone since" in seen(browser), watch)
     wait_for_version(runs / "toy", 5)
     aggregator = start(*lead)
     # Then the page, which nobody has loaded again, shows it to its end
@@ -170,20 +130,18 @@ def test_a_finished_run_has_round_ticks_its_deciding_metric_and_no_time_left(
     browser.open(served(watch))
     wait_until(lambda: browser.evaluate(SHOWN) == [2, "finished"], watch)
 
-    def texts(selector):
-        found = f"[...document.querySelectorAll('{selector}')]"
-        return browser.evaluate(f"return {found}.map(one => one.textContent)")
-
-    assert texts(".tile:nth-child(2) > *") == ["test mae", "61.23", "in version 2"]
+    assert texts(browser, ".tile:nth-child(2) > *") == ["test mae", "61.23", "in version 2"]
     assert "left" not in seen(browser)
-    assert texts("#lead figure:first-child .tick") == [
+    assert texts(browser, "#lead figure:first-child .tick") == [
         *("0", "200", "400", "600", "800", "1,000", "1,200", "1,400"),
         *map(str, range(0, 21, 5)),
     ]
-    assert texts("#charts figure:first-child .tick")[:4] == ["40%", "60%", "80%", "100%"]
-    assert texts("#charts figure:first-child figcaption span") == ["91.70% in version 2"]
-    assert texts("#lead .stale title") == [f"{c}: from version 0 into version 2" for c in "02"]
-    assert texts("#lead .lost title") == [
+    assert texts(browser, "#charts figure:first-child .tick")[:4] == ["40%", "60%", "80%", "100%"]
+    assert texts(browser, "#charts figure:first-child figcaption span") == ["91.70% in version 2"]
+    assert texts(browser, "#lead .stale title") == [
+        f"{c}: from version 0 into version 2" for c in "02"
+    ]
+    assert texts(browser, "#lead .lost title") == [
         "3: dropout after version 2",
         "4: failure after version 2",
     ]
@@ -218,7 +176,7 @@ def test_sites_come_first_and_curves_answer_the_pointer(
         return browser.evaluate(f"return {entries}.map(entry => entry.textContent)")
 
     text = seen(browser)
-    assert text.index("Sites") < text.index("curves by") < text.index("Workers")
+    assert text.index("Sites") < text.index("curves by") < text.index("Updates, newest")
     newest = [f"{site} in version 6" for site in ("north92.00%", "south90.00%", "west47.00%")]
     assert legend("site-charts") == newest
     browser.evaluate(BY_VERSION)

@@ -7,10 +7,11 @@ from typing import Any
 
 import pytest
 
+from fluffle.aggregator.ledger.run_life import Life, life_of
 from fluffle.monitor.stall_diagnosis import (
     why_it_waits,
+    why_no_progress,
     why_no_room,
-    why_nobody_leads,
     why_rejected,
 )
 from fluffle.schemas.wire.run_status import OpenTurn, Participant, QueueDepth, RunStatus
@@ -72,24 +73,30 @@ def test_what_a_run_waits_for(what: dict[str, Any], says: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("status", "ago_s", "led"),
+    ("is_there", "ago_s", "virtual", "word"),
     [
-        ("running", 1.0, True),
-        ("running", 3600.0, False),
-        ("running", None, True),
-        ("stopped", None, False),
-        ("finished", None, True),
+        (True, -3600.0, False, "running"),
+        (True, 3600.0, False, "silent"),
+        (True, 3600.0, True, "running"),
+        (None, -3600.0, False, "running"),
+        (None, 3600.0, False, "interrupted"),
+        (False, -3600.0, False, "interrupted"),
     ],
 )
-def test_a_run_without_an_aggregator_says_so(status: str, ago_s: float | None, led: bool) -> None:
-    found = why_nobody_leads(status, None if ago_s is None else time.time() - ago_s)
-    assert found.startswith("" if led else "No aggregator leads this run")
-    assert bool(found) != led
+def test_only_a_living_leaders_snapshot_says_what_the_run_waits_for(
+    is_there: bool | None, ago_s: float, virtual: bool, word: str
+) -> None:
+    last = snapshot(depths={"assignments": QueueDepth(ready=3, consumers=0)}, virtual=virtual)
+    life = life_of("running", time.time() - ago_s, is_there, last)
+    said = {"running": "No worker", "silent": "is silent since", "interrupted": "is gone since"}
+    assert life.word == word
+    assert [one for one in said if said[one] in why_no_progress(life)] == [word]
+    assert not why_no_progress(life_of("finished", life.heard_at, is_there, last))
 
 
 def test_only_an_aggregator_that_ended_in_order_has_logged_the_reason() -> None:
-    assert "last line" in why_nobody_leads("stopped", None)
-    killed = why_nobody_leads("running", time.time() - 3600)
+    assert "last line" in why_no_progress(Life("stopped", 0.0))
+    killed = why_no_progress(Life("interrupted", 0.0))
     assert "last line" not in killed
     assert "kill -9" in killed
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import http.client
 import json
+import shutil
 import socket
 import sqlite3
 import threading
@@ -91,7 +92,7 @@ def test_the_timeline_of_simulated_cohorts_says_when_a_client_answered(tmp_path:
     folder = write_run(tmp_path / "run", clock="virtual", participation={"mode": "cohort"})
     run = RunReading(folder, "run").look()
     assert run is not None
-    assert run["timeline"]["clients"][1] == {"name": "1", "updates": [[0, 1, 0, 8.0]], "lost": []}
+    assert run["timeline"]["clients"][1]["updates"] == [[0, 1, 0, 8.0]]
 
 
 def test_what_is_added_later_is_what_one_look_would_have_seen(tmp_path: Path) -> None:
@@ -204,7 +205,7 @@ def test_runs_are_found_at_both_depths(tmp_path: Path) -> None:
     write_run(tmp_path / "runs" / "first")
     write_run(tmp_path / "runs" / "experiments" / "mnist.toml")
     state = RunDiscovery([tmp_path / "runs"]).state(None)
-    assert {run["label"] for run in state["runs"]} == {"first", "mnist.toml"}
+    assert {run["label"] for run in state["runs"]} == {"first", "experiments/mnist.toml"}
 
 
 def test_another_run_in_the_same_folder_begins_anew(tmp_path: Path) -> None:
@@ -258,9 +259,10 @@ def test_a_further_look_costs_no_more_in_a_long_run(
     for versions in (40, 400):
         folder = write_crowd(tmp_path / str(versions), versions=versions)
         reading = RunReading(folder, "run")
-        reading.look()
         with closing(Ledger(folder, durable=False)) as ledger:
             ledger.lead()
+            reading.look()
+            ledger.record_rejection("another", "", "late")
         steps[0] = 0
         run = reading.look()
         assert run is not None
@@ -282,7 +284,29 @@ def test_runs_are_found_as_they_come_and_the_newest_is_shown(
     assert sorted(run["label"] for run in state["runs"]) == ["one", "two"]
     assert state["run"]["label"] == "one"
     # Nobody can ask for another folder by a name
-    assert RunDiscovery([tmp_path / "runs" / "one"]).state("../two")["run"]["label"] == "one"
+    assert RunDiscovery([tmp_path / "runs" / "one"]).state("../two")["run"] is None
+
+
+def test_the_chosen_run_stays_whichever_runs_come(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("fluffle.monitor.live.run_discovery.MAX_RUNS", 2)
+    monkeypatch.setattr("fluffle.monitor.live.run_discovery._FRESH_S", 0.0)
+    runs = RunDiscovery([tmp_path])
+    write_run(tmp_path / "a" / "same", losses=False)
+    (label,) = [run["label"] for run in runs.state(None)["runs"]]
+    for name in ("b/same", "same", "other"):
+        write_run(tmp_path / name)
+        runs.state(None)  # another page
+        assert runs.state(label)["run"]["dropouts"] == 0
+
+
+def test_a_run_that_goes_back_to_a_checkpoint_is_read_again(tmp_path: Path) -> None:
+    reading = RunReading(write_crowd(tmp_path / "run", clients=4, versions=9), "run")
+    reading.look()
+    shutil.rmtree(tmp_path / "run")
+    write_crowd(tmp_path / "run", clients=4, versions=5)
+    assert reading.look() == RunReading(tmp_path / "run", "run").look()
 
 
 @pytest.mark.slow
@@ -304,9 +328,10 @@ def test_only_who_asks_for_this_machine_is_answered_and_nothing_can_be_sent(
 
 
 def test_what_a_user_can_get_wrong_is_one_line(tmp_path: Path) -> None:
-    result = CliRunner().invoke(app, ["watch", str(tmp_path / "none")])
+    (tmp_path / "file").touch()
+    result = CliRunner().invoke(app, ["watch", str(tmp_path / "file")])
     assert isinstance(result.exception, UserError)
-    assert "There is no folder" in str(result.exception)
+    assert "is a file" in str(result.exception)
     result = CliRunner().invoke(app, ["watch", str(tmp_path), "--broker", "localhost"])
     assert "URL must look like amqp://" in str(result.exception)
     with socket.socket() as taken:

@@ -10,12 +10,13 @@ import pytest
 from typer.testing import CliRunner
 
 import fluffle as fl
+from fluffle.aggregator.ledger.client_rows import save_names
 from fluffle.aggregator.ledger.facts.result import lost_best, result_version
 from fluffle.aggregator.ledger.summary import summarise
 from fluffle.commands.app import app
 from fluffle.report import tables
 from fluffle.report.run_data import read_runs
-from fluffle.results.clients_file import number_of, save_names
+from fluffle.results.clients_file import number_of
 from fluffle.results.export import read_weights
 from fluffle.schemas import Evaluation, Experiment, RunStamp
 from fluffle.sweeps.results import rows_of

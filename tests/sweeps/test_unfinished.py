@@ -68,7 +68,7 @@ def printed_means(*words):
 
 @pytest.mark.parametrize(
     ("how", "status"),
-    [("SIGKILL", "running"), ("SIGINT", "stopped"), ("", "failed"), ("longer", "waiting")],
+    [("SIGKILL", "interrupted"), ("SIGINT", "stopped"), ("", "failed"), ("longer", "waiting")],
 )
 def test_all_tables_and_figures_leave_out_an_unfinished_run(toy, how, status):
     if how == "longer":  # the run has finished, but the sweep has since raised its limit
@@ -111,7 +111,7 @@ def test_all_tables_and_figures_leave_out_an_unfinished_run(toy, how, status):
         Path("s/sweep.json").unlink()
         runs, _ = read_compared([last, *finished])
         alone, *others = series_of(runs)
-        assert (alone.label, len(others)) == (f"{last.name} (running or killed)", 2)
+        assert (alone.label, len(others)) == (f"{last.name} (interrupted)", 2)
         assert tables.comparison(runs).rows[0][3].value == "2"
         assert sorted(row["seeds"] for row in printed_means("s")[0]) == [2, 3]
         says("results", last, "--over-seeds", code=1)

@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
+import json
 import os
 import shlex
 import shutil
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from pathlib import Path
 
 #: With this variable, Compose says how its user starts Fluffle.
 _IN_COMPOSE = "FLUFFLE_COMMAND"
+#: A sweep's processes inherit this variable, which has the command that started the sweep.
+_STARTED_BY = "_FLUFFLE_STARTED_BY"
 
 _IN_PYTHON = ContextVar("in_python", default=False)
 
@@ -20,6 +23,31 @@ _IN_PYTHON = ContextVar("in_python", default=False)
 def shell_command(*words: str | Path) -> str:
     """Returns a command line that starts Fluffle with these arguments, for a user's shell."""
     return shlex.join([*_program(), *map(str, words)])
+
+
+@contextmanager
+def started_by(words: Iterable[str], is_sweep: bool = False) -> Iterator[None]:
+    """Inside this context, runs can be continued with these arguments and ``--out``."""
+    if _IN_COMPOSE not in os.environ:  # a command for a container is of no use outside
+        line = f"cd {shlex.quote(os.getcwd())} && {shell_command(*words)}"
+        os.environ[_STARTED_BY] = json.dumps([line, is_sweep])
+    try:
+        yield
+    finally:
+        os.environ.pop(_STARTED_BY, None)
+
+
+def resume_command(folder: Path) -> str:
+    """Returns the command line that continues the run in this absolute folder; "" if no command
+    has started it.
+    """
+    line, is_sweep = json.loads(os.environ.get(_STARTED_BY, '["", false]'))
+    if is_sweep:
+        sweeps = [place for place in folder.parents if (place / "sweep.json").exists()]
+        if not sweeps:
+            return ""
+        folder = sweeps[-1]
+    return f"{line} --out {shlex.quote(str(folder))}" if line else ""
 
 
 def install_command(extra: str) -> str:

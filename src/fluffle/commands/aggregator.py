@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from fluffle.base.command_lines import shell_command
+from fluffle.base.command_lines import shell_command, started_by
 from fluffle.base.errors import UserError
 from fluffle.commands import options
 
@@ -26,6 +26,7 @@ _REPLICATED_HEARTBEAT_S = 2
 
 @options.credential_options
 def aggregator(
+    context: typer.Context,
     file: options.ExperimentFile,
     url: options.BrokerUrl,
     out: Annotated[Path, typer.Option()],
@@ -64,6 +65,7 @@ def aggregator(
     from fluffle.broker.admin.consumer_timeout import warn_if_too_short
     from fluffle.broker.rabbitmq.broker import HEARTBEAT_S
     from fluffle.broker.trace_settings import traced
+    from fluffle.commands.run import command_words
     from fluffle.commands.service import connect, exit_on_sigterm, metrics_endpoint, wait_for_signal
     from fluffle.commands.summary import STOPPED, exit_with_status, print_json
     from fluffle.config.lookup import load_source
@@ -80,6 +82,7 @@ def aggregator(
     )
     from fluffle.runner.launch import warn_of_final_model
 
+    context.with_resource(started_by(command_words(context, without="out")))
     experiment, code = load_source(file, settings or [], os.environ)
     if "experiment" not in read_run_meta(out):  # a run that has begun has its rate
         require_learning_rate(experiment, code)
@@ -182,9 +185,9 @@ def _finish(
     """End a run of simulated clients as ``fluffle run`` does: with its model and its summary."""
     from rich.console import Console
 
+    from fluffle.aggregator.ledger.client_rows import stored_names
     from fluffle.base.logs import FORMAT
     from fluffle.monitor.terminal_display import print_summary
-    from fluffle.results.clients_file import stored_names
     from fluffle.worker.engines.model_files import saved_model
 
     # A file of an earlier end may have the last version.

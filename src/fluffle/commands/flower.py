@@ -8,6 +8,7 @@ from typing import Annotated
 
 import typer
 
+from fluffle.base.command_lines import started_by
 from fluffle.commands import options
 
 
@@ -39,7 +40,7 @@ def flower(
     out: Run folder. If this folder contains a run of this app, the run is resumed.
     """
     from fluffle.api import Stopped
-    from fluffle.commands.run import log_resume_command
+    from fluffle.commands.run import command_words, log_resume_command
     from fluffle.commands.summary import exit_with_status, print_json
     from fluffle.flower import apps
     from fluffle.flower.run_options import RunOptions
@@ -47,6 +48,7 @@ def flower(
     from fluffle.monitor.terminal_display import Display, print_summary
     from fluffle.runner.placement import Placement
 
+    context.with_resource(started_by(command_words(context, without="out")))
     found = apps.with_federation_config(apps.read_app(app), federation_config or [])
     request = RunOptions(
         found,

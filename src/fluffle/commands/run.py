@@ -12,7 +12,7 @@ from urllib.parse import unquote
 
 import typer
 
-from fluffle.base.command_lines import shell_command
+from fluffle.base.command_lines import shell_command, started_by
 from fluffle.base.errors import UserError
 from fluffle.commands import options
 from fluffle.commands.summary import STOPPED, exit_with_status, print_json
@@ -66,6 +66,7 @@ def run(
         profiler.
     out: Run folder. If this folder contains a run of this experiment, the run is resumed.
     """
+    from fluffle.aggregator.ledger.client_rows import stored_names
     from fluffle.aggregator.run_context import RunContext
     from fluffle.base.logs import redirect_logs, to_stderr
     from fluffle.config.lookup import load_source
@@ -73,7 +74,6 @@ def run(
     from fluffle.monitor.terminal_display import Display, print_summary
     from fluffle.monitor.tracking import trackers
     from fluffle.plugins.user_code import forget_changed
-    from fluffle.results.clients_file import stored_names
     from fluffle.results.run_folders import run_folder
     from fluffle.runner.launch import launch
     from fluffle.runner.placement import Placement
@@ -81,6 +81,7 @@ def run(
 
     if json:
         context.with_resource(redirect_logs(to_stderr))
+    context.with_resource(started_by(command_words(context, without="out")))
     forget_changed()
     experiment, code = load_source(file, settings or [], os.environ, Folders(data, out))
     if one_turn is not None:

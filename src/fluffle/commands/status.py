@@ -68,19 +68,15 @@ def folder_status(folder: Path) -> dict[str, Any]:
     from fluffle.aggregator.ledger.facts.history import TRAIN, history
     from fluffle.aggregator.ledger.facts.quality_decline import decline_of
     from fluffle.aggregator.ledger.facts.version_sizes import small_versions
+    from fluffle.aggregator.ledger.run_life import Recorded, life_in
     from fluffle.aggregator.ledger.view import machine_facts, open_ledger, read_run_facts
     from fluffle.monitor.decline_warning import decline_warning
-    from fluffle.monitor.live.run_snapshot import read_status_file
-    from fluffle.monitor.stall_diagnosis import (
-        why_it_waits,
-        why_no_room,
-        why_nobody_leads,
-        why_rejected,
-    )
+    from fluffle.monitor.stall_diagnosis import why_no_progress, why_no_room, why_rejected
 
     with open_ledger(folder) as ledger:
         failed = failed_clients(ledger, only_unsolved=True)
         now = read_run_facts(ledger)
+        life = life_in(folder, Recorded.of(ledger))
         best = ledger.best()
         decline = decline_of(ledger)
         small = small_versions(ledger)
@@ -94,20 +90,20 @@ def folder_status(folder: Path) -> dict[str, Any]:
             from fluffle.aggregator.ledger.facts.epsilon import privacy_of
 
             privacy = privacy_of(ledger)
-    status = now.status
-    live = read_status_file(folder, now.run_id) if status == "running" else None
+    status, live = life.status, life.live
     free = shutil.disk_usage(folder).free
     return {
         "run_id": now.run_id,
         "status": status,
+        "is_silent": life.is_silent,
         "detail": now.detail,
         "versions": max(0, now.version),
         "waits": (
             "" if status == "finished" else why_no_room(free, max(_sizes_in(folder / "weights")))
         )
-        or why_nobody_leads(status, live.at if live else None)
-        or (why_it_waits(live) if live else "")
+        or why_no_progress(life)
         or why_rejected(now.counted, now.rejected),
+        "missing_evaluator": live.missing_evaluator if live else "",
         "of_versions": now.experiment.experiment.versions,
         "made_at": now.made_at,
         "updates_counted": now.counted,
@@ -142,13 +138,17 @@ def _sizes_in(folder: Path) -> list[int]:
 
 def broker_status(url: str, federation: str) -> dict[str, Any]:
     """Returns the status from the broker, for a user who can only read."""
+    from fluffle.aggregator.ledger.run_life import life_of
     from fluffle.broker.admin.federation_state import inspect_federation, read_last_status
-    from fluffle.monitor.stall_diagnosis import STOPPED, VANISHED, why_it_waits
+    from fluffle.monitor.stall_diagnosis import why_no_progress
 
     view = inspect_federation(url, federation)
     live = read_last_status(url, federation)
     newest = view.newest
-    without_leader = {"": VANISHED, "stopped": STOPPED} if view.led is False else {}
+    # A user who can only read may not look at the leader's lock, but sees who takes the updates.
+    is_there = view.takes_updates if view.led is None else view.led
+    life = live and life_of(live.ended or "running", live.at, is_there, live)
+    present = life.live if life else None
     keys = ("run_id", "epoch", "version", "attempt", "final")
     return {
         "where": view.where,
@@ -159,17 +159,20 @@ def broker_status(url: str, federation: str) -> dict[str, Any]:
         "newest": {key: newest.headers.get(key) for key in keys} if newest else None,
         "unseen": view.unseen,
         "live": live
+        and life
         and {
             "run_id": live.run_id,
-            "status": live.ended or "running",
+            "status": life.status,
+            "is_silent": life.is_silent,
             "host": live.host,
             "version": live.version,
             "of_versions": live.of_versions,
             "at": live.at,
             "trained_on": sorted({worker.trained_on for worker in live.present} - {""}),
-            "transfers": live.transfers,
+            "transfers": present.transfers if present else {},
             "slow_link": live.slow_link,
-            "waits": without_leader.get(live.ended) or why_it_waits(live),
+            "waits": why_no_progress(life),
+            "missing_evaluator": present.missing_evaluator if present else "",
         },
     }
 
@@ -180,7 +183,8 @@ def _print_run(console: Console, run: dict[str, Any]) -> None:
     from fluffle.aggregator.ledger.facts.sites import Site
     from fluffle.monitor.machine_table import machine_warnings, print_machines
     from fluffle.monitor.participation_warnings import failed_client_rows, small_version_rows
-    from fluffle.monitor.stall_diagnosis import rejected_text, why_rejected
+    from fluffle.monitor.site_table import site_alerts
+    from fluffle.monitor.stall_diagnosis import rejected_text
     from fluffle.monitor.terminal_display import (
         print_in_two_columns,
         privacy_rows,
@@ -194,8 +198,9 @@ def _print_run(console: Console, run: dict[str, Any]) -> None:
     rejected = rejected_text(run["updates_rejected"])
     version = version_text(run["versions"], run["of_versions"])
     lines = [
-        ("run", f"{run['run_id']}: {status_text(run)}"),
+        ("run", f"{run['run_id']}: {'silent' if run['is_silent'] else status_text(run)}"),
         ("waits", run["waits"] or None),
+        ("evaluator", run["missing_evaluator"] or None),
         ("version", f"{version}, made {_ago(run['made_at'])}"),
         ("updates", f"{run['updates_counted']} counted, {rejected}"),
         *small_version_rows(run),
@@ -222,26 +227,17 @@ def _print_run(console: Console, run: dict[str, Any]) -> None:
         console.print(as_rich_table(PrintedTable.from_rows(heads, rows), indent=True))
         _print_site_metrics(console, run["sites"])
         for site in run["sites"]:
-            if why := why_rejected(site["counted"], site["reasons"]):
-                console.print(Text(f"{site['name']}: {why}", "yellow"))
-            if site["keeps"] is not None:
-                worse = f"version {site['version']} is clearly worse on its recent rows"
-                keeps = f"{site['name']} still uses version {site['keeps']}, because {worse}."
-                console.print(Text(keeps, "yellow"))
+            for alert in site_alerts(Site(**site)):
+                console.print(Text(alert, "yellow"))
 
 
 def _print_site_metrics(console: Console, sites: list[dict[str, Any]]) -> None:
-    from rich.text import Text
-
     from fluffle.aggregator.ledger.facts.sites import Site
     from fluffle.monitor.site_table import site_table
     from fluffle.tabular.terminal import as_rich_table
 
     if table := site_table([Site(**site) for site in sites]):
         console.print("", as_rich_table(table, indent=True))
-    for site in sites:
-        if site["far"]:
-            console.print(Text(f"{site['name']}: {site['far']}", "yellow"))
 
 
 def _print_broker(console: Console, broker: dict[str, Any]) -> None:
@@ -257,8 +253,11 @@ def _print_broker(console: Console, broker: dict[str, Any]) -> None:
     live = broker["live"]
     state: list[tuple[str, str | None]] = []
     if live:
-        state.append(("run", f"{live['run_id']}: {live['status']}"))
+        state.append(
+            ("run", f"{live['run_id']}: {'silent' if live['is_silent'] else live['status']}")
+        )
         state += [("waits", live["waits"])] if live["waits"] else []
+        state.append(("evaluator", live["missing_evaluator"] or None))
         where = version_text(live["version"], live["of_versions"])
         state.append(("version", f"{where}, reported {_ago(live['at'])} by host {live['host']}"))
         state += live["transfers"].items()

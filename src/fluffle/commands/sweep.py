@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from fluffle.base.command_lines import shell_command
+from fluffle.base.command_lines import shell_command, started_by
 from fluffle.base.errors import UserError
 from fluffle.base.toml_text import from_toml
 from fluffle.commands import options
@@ -111,6 +111,7 @@ def sweep(
     from fluffle.sweeps.sweep import sweep as run_sweep
 
     context.with_resource(redirect_logs(to_stderr))
+    context.with_resource(started_by(command_words(context, without="out"), is_sweep=True))
     document, code = changed_source(file, settings or [], os.environ)
     chosen = grid_of(document, grid, cases, ranges, random)
     table = document.get("participation")

@@ -38,9 +38,9 @@ def watch(
     if not folders and not url:
         raise UserError("Pass a run folder, a folder that contains runs, or --broker amqp://….")
     for folder in folders:
-        if not folder.is_dir():
+        if folder.exists() and not folder.is_dir():
             raise UserError(
-                f"There is no folder {folder}. Pass a run folder, or a folder that contains runs."
+                f"{folder} is a file. Pass a run folder, or a folder that contains runs."
             )
     with requires_extra("watch", "The page needs {}"):
         from fluffle.monitor.live.server import LiveServer
@@ -55,6 +55,9 @@ def watch(
     for one in federations:
         one.start()
     typer.echo(f"Watching at {server.url}  (Ctrl-C stops the page)")
+    for folder in folders:
+        if not folder.exists():
+            typer.echo(f"There is no folder {folder.absolute()} yet. The page waits for it.")
     # Handle SIGTERM as a normal end; uvicorn would end with the signal.
     signal.signal(signal.SIGTERM, lambda *_: server.end())
     server.serve()

@@ -7,6 +7,7 @@ from collections.abc import Mapping, Sequence
 
 from fluffle.aggregator.coordinator.site_metric_means import mean
 from fluffle.aggregator.ledger.facts.sites import Site
+from fluffle.monitor.stall_diagnosis import why_rejected
 from fluffle.schemas.metrics.criterion import metric_text
 from fluffle.tabular.table import PrintedTable
 
@@ -36,3 +37,13 @@ def site_table(sites: Sequence[Site]) -> PrintedTable | None:
 
 def _cells(metrics: Mapping[str, float], names: Sequence[str]) -> list[str]:
     return [metric_text(name, metrics[name]) if name in metrics else "–" for name in names]
+
+
+def site_alerts(site: Site) -> list[str]:
+    """Returns a sentence for each thing that goes wrong at a site."""
+    alerts = [why_rejected(site.counted, site.reasons), site.far]
+    found = [f"{site.name}: {alert}" for alert in alerts if alert]
+    if site.keeps is not None:
+        worse = f"version {site.version} is clearly worse on its recent rows"
+        found.append(f"{site.name} still uses version {site.keeps}, because {worse}.")
+    return found

@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import socket
 import time
 from collections.abc import Mapping
 
+from fluffle.aggregator.ledger.run_life import Life
 from fluffle.base.durations import seconds_unit
+from fluffle.base.errors import printable
+from fluffle.schemas import Experiment
 from fluffle.schemas.hang_timeout import DISPLAY_WARNING_S, hang_timeout_s
 from fluffle.schemas.wire.rejection_reasons import REASONS
 from fluffle.schemas.wire.run_status import RESTS, SITE_REPORTED_S, RunStatus
@@ -18,15 +22,18 @@ _SEVERAL = 3
 _BUSY = 0.7
 #: The reason to reject a message that an earlier run has left in the queue.
 _LEFTOVER = "unknown_run"
-STOPPED = (
-    "No aggregator leads this run. The last line of the aggregator's log names the reason. "
-    "Correct the cause, then start the aggregator again with the same command."
-)
-VANISHED = (
-    "No aggregator leads this run. The last one has stopped sending heartbeats, so its log may "
-    "name no reason: it was killed (kill -9, or full memory), its machine went down, or it hangs. "
-    "If its process is gone, start it again with the same command."
-)
+#: For each word of a run that nobody leads: what has happened to the aggregator, and when.
+_WITHOUT_LEADER = {
+    "stopped": "The run was stopped. Unless you did that, the last line of its log says why.",
+    "interrupted": (
+        "The aggregator is gone since {}, and its log may name no reason: it was killed (kill -9, "
+        "or full memory), or its machine went down or was cut off."
+    ),
+    "silent": (
+        "The aggregator is silent since {}, but its process is still there. It is suspended, "
+        "hangs, or needs long for one step."
+    ),
+}
 _REMEDIES = {
     "fold": "adding up updates. Use a faster CPU, a simpler strategy, or fewer workers",
     "commit": "storing versions. Use a faster disk, or more updates for each version",
@@ -47,15 +54,42 @@ def why_no_room(free: int, needed: int) -> str:
     )
 
 
-def why_nobody_leads(status: str, reported_at: float | None) -> str:
-    """Returns what to do if no aggregator leads an unfinished run; "" if an aggregator leads.
-
-    reported_at: the time of its leader's last report; None if there is none.
+def why_nobody_leads(life: Life) -> str:
+    """Returns what has become of an unfinished run's aggregator, and how the run continues; "" if
+    it leads. The text may end with ``resume_command_of``.
     """
-    if status == "stopped":
-        return STOPPED
-    silent = reported_at is not None and time.time() - reported_at > DISPLAY_WARNING_S
-    return VANISHED if status == "running" and silent else ""
+    if life.word not in _WITHOUT_LEADER:
+        return ""
+    since = time.strftime("%Y-%m-%d %H:%M:%S %Z", time.localtime(life.heard_at))
+    cause = _WITHOUT_LEADER[life.word].format(since)
+    if life.is_silent:
+        return cause
+    if life.leader is None or not (command := resume_command_of(life)):
+        return f"{cause} To continue the run, start it again with the same command or call."
+    host = printable(life.leader.host, 100)
+    where = "" if life.leader.host == socket.gethostname() else f" on {host}"
+    return f"{cause} To continue the run{where}: {command}"
+
+
+def resume_command_of(life: Life) -> str:
+    """Returns the command that continues a run without a leader; "" if there is none."""
+    command = life.leader.command if life.leader and life.status != "running" else ""
+    return command if command.isprintable() else ""
+
+
+def why_no_progress(life: Life) -> str:
+    """Returns what holds the run up now, and what the user can do; "" if nothing does."""
+    return why_it_waits(life.live) if life.live else why_nobody_leads(life)
+
+
+def why_no_curve(experiment: Experiment, is_virtual: bool) -> str:
+    """Returns why a run has no evaluation, as part of a sentence."""
+    if not experiment.evaluation.every_updates and not experiment.residents:
+        return "nothing is evaluated, because evaluation.every_updates is 0"
+    if is_virtual:
+        return "no version has been evaluated"
+    of_sites = ", and no site has shared its metrics" if experiment.residents else ""
+    return f"no evaluator (fluffle evaluator) has measured a version{of_sites}"
 
 
 def why_it_waits(live: RunStatus) -> str:
@@ -80,7 +114,8 @@ def why_it_waits(live: RunStatus) -> str:
 
 def _why_no_worker(live: RunStatus) -> str:
     waiting = live.depths.get("assignments")
-    if live.in_flight and waiting is not None and waiting.consumers == 0:
+    is_unserved = waiting is not None and waiting.consumers == 0
+    if live.in_flight and is_unserved and not live.pooled_workers:
         return (
             "No worker is connected, so no client trains. Start a worker with: fluffle worker. If "
             "a worker has ended with exit code 137 or -9, this worker had no memory left: use "

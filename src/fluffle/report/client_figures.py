@@ -12,6 +12,7 @@ from matplotlib.ticker import MaxNLocator, NullFormatter
 from numpy.typing import NDArray
 
 from fluffle.base.durations import seconds_unit
+from fluffle.base.short_names import short_labels
 from fluffle.report import style
 from fluffle.report.run_data import Floats, Ints, RunData, TurnTimes
 
@@ -20,6 +21,8 @@ _ROWS = 80
 _COLUMNS = 60
 #: Up to this many clients, the axis shows their names.
 _NAMED = 15
+#: The most letters of a name, which leave the axes two thirds of a figure.
+_NAME = 16
 #: The largest number of lanes, turns and versions in a timeline.
 _LANES = 24
 _TURNS = 300
@@ -39,7 +42,7 @@ def response_times(runs: list[RunData]) -> Figure:
     low = float(values.min())
     high = float(values.max())
     skewed = low > 0 and high > 10 * low
-    norm = LogNorm(low, high) if skewed else Normalize(0, high)
+    norm = LogNorm(low, high) if skewed else Normalize(0, high or 1)
     highest = 2.6 if len(shown) < 3 else 1.7  # several panels have to fit on a page
     heights = [min(highest, 0.7 + 0.14 * len(cells)) for cells, _ in maps]
     figure = Figure(figsize=(style.COLUMN, sum(heights) + 0.5), layout="constrained")
@@ -215,7 +218,7 @@ def _cells(run: RunData) -> tuple[Floats, NDArray[np.str_]]:
 
 
 def _labels(run: RunData, clients: Iterable[str]) -> list[str]:
-    return [run.client_names.get(client, client) for client in clients]
+    return short_labels({one: run.client_names.get(one, one) for one in clients}, _NAME)
 
 
 def _name_rows(axes: Axes, names: NDArray[np.str_]) -> None:

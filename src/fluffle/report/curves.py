@@ -24,6 +24,7 @@ from matplotlib.ticker import LogLocator, MaxNLocator, NullLocator
 from fluffle.aggregator.ledger.facts.history import TRAIN
 from fluffle.base.durations import seconds_unit
 from fluffle.base.sizes import bytes_unit
+from fluffle.monitor.stall_diagnosis import why_no_curve
 from fluffle.report import style
 from fluffle.report.costs import common_currency, target_of, worker_hours
 from fluffle.report.run_data import Floats, RunData
@@ -98,10 +99,7 @@ def progress(runs: list[RunData], by: str) -> Figure:
     """Plots all metrics by time or another of ``AXES``, with a panel for each. Raises: Empty."""
     found = curves_in(runs)[:_PANELS]
     if not found:
-        raise style.EmptyFigure(
-            "no version has been evaluated yet: evaluation.every_updates sets how often Fluffle "
-            "evaluates"
-        )
+        raise style.EmptyFigure(why_no_curve(runs[0].experiment, runs[0].virtual))
     return _figure(runs, found, *AXES[by](runs))
 
 

@@ -224,6 +224,7 @@ def _render(
         title=_title(runs),
         interactive=INTERACTIVE if interactive else "",
         unfinished=unfinished,
+        without_leader=[run for run in runs if run.without_leader],
         warnings=warnings,
         studies=studies,
         sites=[(run, table) for run in by_site if (table := site_table(run.sites))],

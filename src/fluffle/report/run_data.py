@@ -14,6 +14,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from fluffle.aggregator.ledger.client_rows import stored_names
 from fluffle.aggregator.ledger.corruption_checks import read_each_run
 from fluffle.aggregator.ledger.facts import totals
 from fluffle.aggregator.ledger.facts.epsilon import epsilons, privacy_of
@@ -26,12 +27,13 @@ from fluffle.aggregator.ledger.facts.sites import Site
 from fluffle.aggregator.ledger.facts.version_sizes import VersionSizes, version_sizes
 from fluffle.aggregator.ledger.facts.worker_totals import add_work
 from fluffle.aggregator.ledger.reader import LedgerReader
+from fluffle.aggregator.ledger.run_life import Recorded, life_in
 from fluffle.aggregator.ledger.site_results import SiteResult
 from fluffle.aggregator.ledger.view import newest_versions, open_ledger, read_run_facts, updates
 from fluffle.monitor.decline_warning import decline_warning
+from fluffle.monitor.stall_diagnosis import why_nobody_leads
 from fluffle.report.setting_names import names_of
 from fluffle.results.baselines import Baselines, baselines_of
-from fluffle.results.clients_file import stored_names
 from fluffle.results.code_variants import variants_of
 from fluffle.results.completion import Completion, completions, unfinished_note
 from fluffle.results.export import CONFUSION
@@ -202,6 +204,10 @@ class RunData:
     #: The metrics of each kind of baseline; empty if the run has none.
     baselines: Mapping[str, Mapping[str, float]] = field(default_factory=dict)
     completion: Completion = field(default_factory=Completion)
+    #: The version at which the run has diverged; None if it has not.
+    diverged_at: int | None = None
+    #: What has become of the aggregator of an unfinished run, and how the run continues.
+    without_leader: str = ""
 
     @property
     def measured_on(self) -> str:
@@ -265,10 +271,13 @@ def read_run(folder: Path, label: str, by_client: bool = False) -> RunData:
         baselines = baselines_of(ledger)
         means = Baselines.means_by_client if result.measured_on in BY_CLIENT else Baselines.metrics
         work = add_work(ledger, {})
+        life = life_in(folder, Recorded.of(ledger))
         return RunData(
             folder=folder,
             label=label,
-            status=now.status,
+            status=life.word,
+            diverged_at=now.diverged_at,
+            without_leader=why_nobody_leads(life),
             detail=now.detail,
             virtual=now.virtual,
             experiment=now.experiment,

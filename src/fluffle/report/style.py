@@ -103,6 +103,8 @@ def digits(value: float, how_many: int = 3) -> str:
     rounded = float(f"{value:.{how_many}g}")
     if rounded == 0:
         return "0"
+    if abs(rounded) >= 1e12:  # a model that diverges
+        return f"{rounded:g}"
     if abs(rounded) >= 10 ** (how_many - 1):
         return f"{rounded:,.0f}"
     return f"{rounded:#.{how_many}g}"

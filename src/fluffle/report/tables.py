@@ -229,7 +229,27 @@ def _result_versions(series: Series) -> str:
 
 def _last(metric: str, form: Form) -> Callable[[Series], str]:
     """Returns a function that makes a cell with the last value of a metric."""
-    return _mean(partial(last_measured, metric=metric), form)
+
+    def cell(series: Series) -> str:
+        if any(run.diverged_at is not None for run in series.runs):
+            return "; ".join(dict.fromkeys(_of_diverged(run, metric, form) for run in series.runs))
+        return _mean(partial(last_measured, metric=metric), form)(series)
+
+    return cell
+
+
+def _of_diverged(run: RunData, metric: str, form: Form) -> str:
+    value = last_measured(run, metric)
+    version = run.result.version
+    if run.diverged_at is None:
+        return "–" if value is None else form(value, None)
+    if value is not None:
+        return f"diverged ({form(value, None)} in version {version})"
+    # An evaluation leaves out what is not finite.
+    is_lost = version is not None and version >= run.diverged_at
+    if is_lost and run.evaluations.count(metric):
+        return f"diverged (not finite in version {version})"
+    return "diverged" if metric == "loss" else "–"
 
 
 def _spread(values: Sequence[float], form: Form) -> str:
@@ -240,9 +260,11 @@ def _spread(values: Sequence[float], form: Form) -> str:
 
 
 def _others(runs: list[RunData]) -> dict[str, Callable[[Series], str]]:
-    """Returns the last values of the other metrics, and the loss if a run has no accuracy."""
+    """Returns the last values of the other metrics, and the loss if a run has no accuracy or
+    has diverged.
+    """
     names = sorted({name for run in runs for name in run.evaluations.others})
-    if not all(run.evaluations.count("accuracy") for run in runs):
+    if not all(run.evaluations.count("accuracy") and run.diverged_at is None for run in runs):
         names = ["loss", *names]
     return {
         f"{label_among(runs, name)} at the end": _last(

@@ -19,7 +19,8 @@ from typing import NamedTuple
 
 from fluffle.aggregator.ledger.corruption_checks import STUMBLES
 from fluffle.aggregator.ledger.reader import LEDGER, NoRun
-from fluffle.aggregator.ledger.view import open_ledger, status_of
+from fluffle.aggregator.ledger.run_life import Recorded, life_in
+from fluffle.aggregator.ledger.view import open_ledger
 from fluffle.schemas import UserError
 from fluffle.worker.files.reading_summary import format_names
 
@@ -53,7 +54,7 @@ class Completion(NamedTuple):
         """What a reader must know about the run's length; "" if nothing."""
         if self.is_finished:
             return f"stopped at {self.stopped_at}" if self.stopped_at else ""
-        return "running or killed" if self.status == "running" else self.status
+        return self.status
 
 
 class _Limit(NamedTuple):
@@ -108,7 +109,9 @@ def _completion(folder: Path, planned: _Limit | None, has_halving: bool) -> Comp
     try:
         with open_ledger(folder) as ledger:
             has_version = ledger.latest_version() >= 0
-            status = ledger.meta.get("status", WAITING)
+            status = (
+                life_in(folder, Recorded.of(ledger)).status if "status" in ledger.meta else WAITING
+            )
             experiment = ledger.experiment if has_version else None
     except NoRun:
         if not (is_planned or (folder / LEDGER).exists()):
@@ -116,7 +119,7 @@ def _completion(folder: Path, planned: _Limit | None, has_halving: bool) -> Comp
         return Completion("failed" if has_failed else WAITING, None, False, is_planned)
     except (UserError, *STUMBLES):
         return Completion(is_planned=is_planned)
-    status = "failed" if has_failed else status_of(folder, status)
+    status = "failed" if has_failed else status
     if experiment is None:
         return Completion(status, None, False, is_planned)
     # Without this key, "aborted" means that no update came before a halving's limit.

@@ -23,7 +23,6 @@ from fluffle.monitor.terminal_display import Display
 from fluffle.monitor.tracking import Tracker, tracked
 from fluffle.plugins.registry import FOLDER, preserve_env_var
 from fluffle.results.client_results import save_client_results
-from fluffle.results.clients_file import save_names
 from fluffle.results.export import save_models
 from fluffle.results.result_measurement import measure_result
 from fluffle.results.run_folders import NODE, locked, read_summary, save_summary
@@ -91,10 +90,7 @@ def run_here(
             record_inputs(folder)
         summary = read_summary(folder, memory.peak_mb)
     del group  # its trainers would keep their models while the files are saved
-    if summary["status"] != "finished":
-        with suppress(OSError):
-            save_names(folder, run.client_names)
-    else:
+    if summary["status"] == "finished":
         if service.coordinator is None and shared is None:
             _log.info(f"The run in {folder} had already finished, so nothing was trained.")
         if virtual is not None:

@@ -48,9 +48,28 @@ def test_who_was_heard_of_last_and_who_says_that_it_trains_whom() -> None:
     # Then it comes first, and is told for a turn that was open then, and no later one
     assert [name for name, _, _ in presence.newest(2)] == ["a", "c"]
     assert (presence.workers, presence.slots) == (3, 12)
-    assert presence.trainer_of("7", since=4.0) == "a"
-    assert presence.trainer_of("7", since=6.0) is None
-    assert presence.trainer_of("8", since=0.0) is None
+    assert presence.trainers({"7": 4.0, "8": 0.0}) == {"7": "a"}
+    assert presence.trainers({"7": 6.0}) == {}
+
+
+def test_a_worker_that_the_broker_counts_no_longer_is_gone_and_trains_nobody() -> None:
+    now = 0.0
+    presence = Presence(lambda: now, sites={"lab"})
+    presence.hear(joined("lab"))
+    for worker in ("alive", "killed"):
+        presence.hear(Event(run=RUN, kind="training", worker=worker, client=worker, slots=4))
+    turns = {"alive": 0.0, "killed": 0.0}
+    presence.watch(takers=0)  # a count from before they came
+    assert presence.pooled_workers == 2
+    now = 1.0
+    presence.answered("alive")
+    now = 20.0
+    presence.watch(takers=1)
+    assert (presence.workers, presence.pooled_workers) == (2, 1)
+    assert presence.trainers(turns) == {"alive": "alive"}
+    presence.watch(takers=0)
+    assert [name for name, *_ in presence.newest(9)] == ["lab"]
+    assert presence.trainers(turns) == {}
 
 
 def test_turns_without_a_worker_are_reported_once(said: list[str]) -> None:

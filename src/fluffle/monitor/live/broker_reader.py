@@ -15,6 +15,7 @@ from pika.adapters.blocking_connection import BlockingChannel
 from pika.exceptions import ChannelClosedByBroker
 from pika.spec import Basic, BasicProperties
 
+from fluffle.aggregator.ledger.run_life import life_of
 from fluffle.broker import AccessRefused
 from fluffle.broker.admin.permissions import WATCHED
 from fluffle.broker.admin.session import Session, open_session
@@ -22,7 +23,7 @@ from fluffle.broker.rabbitmq.amqp.broker_url import parameters_of, split_cluster
 from fluffle.broker.rabbitmq.amqp.oauth_token import is_expiry_error
 from fluffle.broker.rabbitmq.amqp.pika_internals import server_properties
 from fluffle.broker.topology import Topology
-from fluffle.monitor.live.run_snapshot import curves_of, status_for_page
+from fluffle.monitor.live.run_snapshot import curves_of, life_for_page
 from fluffle.schemas import UserError
 from fluffle.schemas.wire.run_status import RunStatus, parse_run_status
 
@@ -37,6 +38,11 @@ _NOTICE_S = 0.5
 _OLD_S = 2.0
 #: The most points of a curve. If there are more, every second point is dropped.
 _MAX_POINTS = 10_000
+#: The fields of a snapshot that stay true after its leader's end.
+_LASTING = {
+    *("name", "strategy", "task", "clients", "run_id", "host", "virtual"),
+    *("version", "of_versions", "counted", "elapsed_s"),
+}
 
 
 class BrokerReader:
@@ -73,29 +79,40 @@ class BrokerReader:
         """Returns the federation's last state, in the form for the page."""
         with self._lock:
             live = self._snapshot
+            said = [self._broker["why"], *self._missing()]
             found: dict[str, Any] = {
                 "kind": "federation",
                 "label": self.label,
-                "name": self.label,
-                "broker": {**self._broker, "unseen": self._missing()},
+                "broker": dict(self._broker),
                 "depths": dict(self._depths),
                 "live": None,
+                "last": None,
                 "status": "",
+                "notices": [],
                 "version": -1,
                 "of_versions": 0,
                 "run_id": "",
-                "curves": curves_of(self._points, live.best_by if live else None),
-                "run_started": 0.0,
+                "curves": [],
+                "diverged_at": None,
             }
             if live is not None:
-                found |= {
-                    "live": status_for_page(live, shift_s=self._heard_at - live.at),
-                    "status": live.ended or "running",
-                    "version": live.version,
-                    "of_versions": live.of_versions,
-                    "run_id": live.run_id,
-                }
+                found |= live.model_dump(
+                    include={"version", "of_versions", "run_id", "diverged_at"}
+                )
+                found["curves"] = curves_of(self._points, live.best_by, live.diverged_at)
+                found |= {"last": live.model_dump(include=_LASTING), **self._present(live)}
+            found["notices"] += [["warn", line] for line in said if line]
             return found
+
+    def _present(self, live: RunStatus) -> dict[str, Any]:
+        if self._broker["state"] != "there" and not live.ended:  # its silence says nothing
+            return {"status": "unknown", "heard_at": self._heard_at}
+        # Only a leader takes updates. But the count is from the last look, and can wrongly be 0.
+        takers = self._depths.get("updates", {}).get("consumers")
+        is_settled = time.time() - self._heard_at > 2 * _LOOK_S
+        is_there = bool(takers) if takers is not None and is_settled else None
+        life = life_of(live.ended or "running", self._heard_at, is_there, live)
+        return life_for_page(life, shift_s=self._heard_at - live.at)
 
     def _missing(self) -> list[str]:
         """Returns a line of text for each thing that this user cannot see."""

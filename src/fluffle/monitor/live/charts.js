@@ -20,7 +20,7 @@ let pointer = null;
 function arrange(place, charts, least, height) {
   const whole = at('main').clientWidth, fitting = Math.max(1, Math.floor(whole / least));
   const columns = Math.ceil(charts.length / Math.ceil(charts.length / fitting)) || 1;
-  const width = (whole + GAP) / columns - GAP - 2 * PADDING;
+  const width = Math.max(160, (whole + GAP) / columns - GAP - 2 * PADDING);
   place.style.gridTemplateColumns = `repeat(${columns}, 1fr)`;
   place.replaceChildren(...charts.map(draw => draw(width, height)));
 }
@@ -100,8 +100,8 @@ const metricChart = (name, title, owners, along) => (width, height) => {
   const seen = series.flatMap(one => finite(one.points));
   if (!seen.length) return blank(title, 'not finite')(width);
   const [made, svg] = figure(title, '', width, height);
-  const range = place => [Math.min, Math.max].map(end => end(...seen.map(point => point[place])));
-  const [low, high] = range(VALUE), [first, last] = range(along.place);
+  const range = (points, place) => [Math.min, Math.max].map(end => end(...points.map(point => point[place])));
+  const [low, high] = range(seen, VALUE), [first, last] = range(series.flatMap(one => one.points), along.place);
   // A flat curve gets some room, so that its axis does not show rounding errors.
   const room = high - low > Math.abs(high) / 1000 ? 0 : Math.abs(high) / 100 || 1;
   const ticks = roundTicks(low >= 0 ? Math.max(0, low - room) : low - room, high + room, height / 45);
@@ -135,10 +135,9 @@ function showValues(name, title, made, series, x, y) {
   function mark() {
     const place = pointer?.title === title ? pointer.x : svg.viewBox.baseVal.width;
     const nearer = (best, point) => Math.abs(x(point) - place) <= Math.abs(x(best) - place) ? point : best;
-    const marked = series.filter(one => finite(one.points).length)
-      .map(one => ({...one, point: finite(one.points).reduce(nearer)}));
+    const marked = series.filter(one => one.points.length).map(one => ({...one, point: one.points.reduce(nearer)}));
     const text = ({point}) => `${metric(name, point[VALUE])} in version ${count(point[VERSION])}`;
-    marks.replaceChildren(...marked.map(({point, index}) =>
+    marks.replaceChildren(...marked.map(({point, index}) => point[VALUE] === null ? cross(x(point), TOP) :
       drawn('circle', {class: `dot ${look(index)}`, cx: x(point), cy: y(point[VALUE]), r: 4.5})));
     note.textContent = legend.parentNode ? '' : text(marked[0]);
     legend.replaceChildren(...marked.map(one =>
@@ -193,6 +192,20 @@ function explained(shape, text) {
   return shape;
 }
 
+// Chinese letters and the like are twice as wide.
+const lettersOf = text => [...text].reduce((sum, letter) => sum + (letter > '\u2e7f' ? 2 : 1), 0);
+
+// As short_labels in short_names.py: a name loses its middle, and those that look alike get their ids.
+function shortNames(clients, most) {
+  const shortened = (name, room) => {
+    const letters = [...name], half = Math.floor((room - 1) / 2 * letters.length / lettersOf(name));
+    return lettersOf(name) <= room ? name : `${letters.slice(0, half).join('')}…${letters.slice(-half).join('')}`;
+  };
+  const short = clients.map(({name}) => shortened(name, most));
+  return clients.map(({id, name}, row) => short.indexOf(short[row]) === short.lastIndexOf(short[row]) ? short[row]
+    : `${shortened(name, most - 4)} (${shortened(id, 6)})`);
+}
+
 // A row for each client. A bar goes from the version that the client got to the version that counted its update.
 // open: the turns in flight.
 const timelineChart = ({versions, clients, clients_more}, open, title, along) => (width, height) => {
@@ -200,9 +213,8 @@ const timelineChart = ({versions, clients, clients_more}, open, title, along) =>
   height -= 24;  // for the key
   const which = clients_more ? `${clients.length} of ${count(clients.length + clients_more)}, ` : '';
   const [made, svg] = figure(title, `${which}versions ${count(versions[0][VERSION])} to ${count(versions.at(-1)[VERSION])}`, width, height);
-  const half = Math.floor(width / 50);
-  const names = clients.map(({name}) => name.length > 2 * half + 2 ? `${name.slice(0, half)}…${name.slice(-half)}` : name);
-  const left = 12 + 6.5 * Math.max(...names.map(name => name.length));
+  const names = shortNames(clients, Math.floor(width / 22));
+  const left = 12 + 6.8 * Math.max(...names.map(lettersOf));
   const [first, last] = [versions[0], versions.at(-1)].map(one => one[along.place]);
   // The open buffer gets the room of an average version.
   const end = last + ((last - first) / (versions.length - 1) || 1);
@@ -212,10 +224,10 @@ const timelineChart = ({versions, clients, clients_more}, open, title, along) =>
   for (const [version] of versions)
     svg.append(drawn('line', {class: 'grid', x1: x(version), x2: x(version), y1: 0, y2: height - BOTTOM}));
   const step = (height - BOTTOM) / clients.length, thick = Math.min(18, step * .75);
-  clients.forEach(({name, updates, lost}, row) => {
+  clients.forEach(({id, name, updates, lost}, row) => {
     const y = (row + .5) * step;
     svg.append(explained(drawn('text', {x: left - 8, y: y + 4, 'text-anchor': 'end'}, names[row]), name));
-    for (const [, version] of open.filter(([client]) => client === name))
+    for (const [, version] of open.filter(([client]) => client === id))
       svg.append(explained(bar('open', x(version), xOf(end), y, thick), `${name}: in flight since version ${version}`));
     for (const [base, version, stale, took] of updates.toReversed()) {
       const from = x(base), to = x(version);

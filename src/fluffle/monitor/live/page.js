@@ -2,7 +2,10 @@
 'use strict';
 
 const at = id => document.getElementById(id);
-let state = null, ahead = 0, events = null, chosen = '';
+// All that the page shows follows from the server's last state, and from whether the server is lost.
+// The server alone decides whether a run is alive: see run_life.py.
+let state = null, isLost = false;
+let ahead = 0, events = null, watchdog = null, chosen = '';
 // The labels of further runs whose curves are shown.
 const compared = new Set();
 
@@ -36,7 +39,8 @@ function span(seconds) {
 // Metrics have the same format as in the terminal: see metric_text in schemas/metrics/criterion.py.
 const isShare = name => /^(validation_|personal_|global_)*accuracy$/.test(name);
 function metric(name, value) {
-  if (value === null || value === undefined) return '–';
+  if (value === undefined) return '–';
+  if (value === null) return 'not finite';
   if (isShare(name)) return `${(value * 100).toFixed(2)}%`;
   const rounded = Number(value.toPrecision(4)), size = Math.abs(rounded);
   return size && (size < 1e-4 || size >= 1e4) ? rounded.toExponential().replace(/(?<=e.)(\d)$/, '0$1') : String(rounded);
@@ -51,7 +55,8 @@ function bytes(value) {
   return `${value} B`;
 }
 
-const now = () => Date.now() / 1000 - ahead;
+// Without the server, time stands still.
+const now = () => isLost ? state.now : Date.now() / 1000 - ahead;
 const age = when => Math.max(0, Math.round(now() - when));
 const ago = when => when === null ? '–' : age(when) < 2 ? 'now' : `${span(age(when))} ago`;
 
@@ -71,8 +76,8 @@ function progress(name, value, most) {
   return made;
 }
 
-function meter(name, value, most, text, kind = '') {
-  const made = element('div', '', kind), line = element('p', name);
+function meter(name, value, most, text) {
+  const made = element('div'), line = element('p', name);
   line.append(element('span', text));
   made.append(line, progress(name, value, most));
   return made;
@@ -86,7 +91,8 @@ function table(place, columns, rows, none, more = 0) {
   const body = made.createTBody();
   for (const row of rows) {
     const line = body.insertRow();
-    for (const [, text, number] of columns) line.append(element('td', text(row), number ? 'number' : 'name'));
+    for (const [name, text, number] of columns)
+      line.appendChild(element('td', text(row), number ? 'number' : 'name')).dataset.heading = name;
   }
   place.replaceChildren(made);
   if (more) place.append(element('p', `and ${count(more)} more`, 'none'));
@@ -94,27 +100,13 @@ function table(place, columns, rows, none, more = 0) {
 
 // ---- a run
 
-const KINDS = {finished: 'good', running: 'calm', aborted: 'bad', failed: 'bad'};
+const KINDS = {finished: 'good', running: 'calm', resting: 'calm', aborted: 'bad', failed: 'bad', interrupted: 'bad'};
 
-function silence(run) {
-  const heard = age(run.changed_at), usual = run.pace_s ?? 10;
-  return run.status === 'running' && heard > Math.max(30, 10 * usual);
-}
-
-// The aggregator writes a heartbeat every second.
-const HEARD_S = 10;
-const beats = run => run.live && age(run.live.at) <= HEARD_S;
-
-// Returns a text about the aggregator, and its colour.
 function aggregator(run) {
-  if (run.live && !run.live.ended) {
-    if (!beats(run)) return [`aggregator silent for ${span(age(run.live.at))}: it has ended, or hangs`, 'warn'];
-    return run.live.broker ? ['aggregator without a broker', 'warn'] : ['aggregator at work', ''];
-  }
-  if (run.kind === 'federation')
-    return run.depths.updates ? [run.depths.updates.consumers ? 'aggregator connected' : 'no aggregator', ''] : null;
-  const last = `last record ${ago(run.changed_at)}`;
-  return silence(run) ? [`${last}: is the aggregator running?`, 'warn'] : [last, ''];
+  if (!run.heard_at) return null;
+  if (run.live?.broker) return ['aggregator without a broker', 'warn'];
+  if (run.live && !run.live.virtual) return ['aggregator at work', ''];
+  return [`last record ${ago(run.heard_at)}`, ''];
 }
 
 const STATES = {there: '', away: 'warn', refused: 'bad', connecting: 'calm'};
@@ -124,7 +116,6 @@ function health(run) {
   const parts = [aggregator(run), run.epoch > 1 && [`started ${run.epoch} times`, ''], run.broker && broker(run.broker)];
   at('health').replaceChildren(...parts.filter(Boolean)
     .map(([text, kind], index) => element('span', `${index ? ' · ' : ''}${text}`, kind)));
-  at('main').classList.toggle('silent', Boolean(run.live) && !beats(run));
 }
 
 const ofVersions = (limit, between) => limit < 2 ** 53 ? between + limit : '';
@@ -142,26 +133,26 @@ function versionTile({version, of_versions, elapsed_s, of_minutes}) {
 }
 
 // The first curve is the metric that decides. Its value on test examples is shown as soon as there is one.
-function metricTile(curves) {
-  if (!curves.length) return tile('evaluation', '–', 'none yet');
-  const {name, points} = curves.find(curve => curve.name === curves[0].name.replace(/^validation_/, '')) ?? curves[0];
-  const newest = points.at(-1);
-  const made = tile(titleOf(name), newest[VALUE] === null ? 'not finite' : metric(name, newest[VALUE]),
-    `in version ${count(newest[VERSION])}`, newest[VALUE] === null ? 'bad' : '');
-  made.title = titleOf(name);  // a long name is cut
-  return made;
+function metricTile({curves, diverged_at}) {
+  const hasDiverged = diverged_at !== null;
+  if (!curves.length) return hasDiverged ? tile('evaluation', 'diverged', '', 'bad') : tile('evaluation', '–', 'none');
+  const lost = curves.find(({points}) => points.at(-1)[VALUE] === null);
+  const {name, points} = (hasDiverged && lost) || (curves.find(curve => curve.name === curves[0].name.replace(/^validation_/, '')) ?? curves[0]);
+  const newest = points.at(-1), where = `in version ${count(newest[VERSION])}`;
+  if (hasDiverged) return tile(titleOf(name), 'diverged', `${metric(name, newest[VALUE])} ${where}`, 'bad');
+  return tile(titleOf(name), metric(name, newest[VALUE]), where);
 }
 
 function tiles(run) {
   const rejected = run.rejected.reduce((sum, [, times]) => sum + times, run.rejected_more);
   const leftovers = new Map(run.rejected).get('unknown_run') ?? 0;
   const late = new Map(run.rejected).get('late') ?? 0;
-  const goes = run.status === 'running' && (run.live ? beats(run) : !silence(run));
+  const goes = run.status === 'running' && !run.is_held_up;
   const pace = run.pace_s === null || run.virtual ? '' : `${span(run.pace_s)} a version`;
   at('tiles').replaceChildren(
-    versionTile(run), metricTile(run.curves),
-    tile(run.virtual ? 'virtual time' : 'time', span(goes && run.live ? run.live.elapsed_s : run.elapsed_s),
-      goes && run.left_s ? `about ${span(Math.ceil(run.left_s))} left` : pace),
+    versionTile(run), metricTile(run),
+    tile(run.virtual ? 'virtual time' : 'time', span((run.live ?? run).elapsed_s),
+      run.virtual && !run.elapsed_s && run.counted ? 'turns take no time without [devices]' : goes && run.left_s ? `about ${span(Math.ceil(run.left_s))} left` : pace),
     tile('updates counted', count(run.counted), run.counted ? `mean staleness ${short(run.mean_staleness)}` : ''),
     run.failures > run.dropouts ? tile('failures', count(run.failures), `and ${several(run.dropouts, 'dropout')}`, 'warn')
       : tile('dropouts', count(run.dropouts), `and ${several(run.failures, 'failure')}`),
@@ -194,21 +185,21 @@ function inHand(live) {
   const more = what && live.buffered ? `, ${count(live.buffered)} updates` : '';
   made.push(meter('open buffer', live.filled, live.goal, live.phase === 'initialising' ? 'waiting for version 0'
     : live.trigger === 'deadline' ? `${count(live.filled)} updates`
-      : `${count(live.filled)} of ${count(live.goal)}${what}${more}`, 'hand'));
-  for (const [name, text] of live.transfers) made.push(meter(name, Number(/(\d+) %/.exec(text)?.[1] ?? 0), 100, text, 'hand'));
+      : `${count(live.filled)} of ${count(live.goal)}${what}${more}`));
+  for (const [name, text] of live.transfers) made.push(meter(name, Number(/(\d+) %/.exec(text)?.[1] ?? 0), 100, text));
   if (live.in_flight === null) return made;
-  const waits = live.depths.assignments?.ready ?? 0;
+  const waits = live.waiting;
   made.push(meter('clients in flight', live.in_flight, live.concurrency,
-    `${count(live.in_flight)} of ${count(live.concurrency)}${waits ? `, ${count(waits)} waiting for a worker` : ''}`, 'hand'));
+    `${count(live.in_flight)} of ${count(live.concurrency)}${waits ? `, ${count(waits)} waiting for a worker` : ''}`));
   return made;
 }
 
-function turns(live, fresh) {
+function turns(live) {
   at('turns-section').hidden = !live?.turns.length;
   if (!live) return;
-  const since = live.virtual || !fresh ? 0 : age(live.at);
+  const since = live.virtual ? 0 : age(live.at);
   table(at('turns'), [
-    ['client', row => row[0]], ['for', row => span(row[2] + since), true],
+    ['client', row => row[4]], ['for', row => span(row[2] + since), true],
     ['since version', row => count(row[1]), true], ['trained by', row => row[3] || '–'],
   ], live.turns, '', (live.in_flight ?? 0) - live.turns.length);
 }
@@ -219,10 +210,9 @@ const QUEUES = {
   'latest-model': 'models for workers that join late',
 };
 
-function queues(depths, seenNow) {
+function queues(depths) {
   const rows = Object.keys(QUEUES).filter(name => depths[name]);
   at('queues-section').hidden = !rows.length;
-  at('queues-section').classList.toggle('hand', !seenNow);
   table(at('queues'), [
     ['queue', name => `${name}: ${QUEUES[name]}`],
     ['waiting', name => count(depths[name].ready), true],
@@ -232,36 +222,46 @@ function queues(depths, seenNow) {
 
 // ---- a federation, as its broker shows it
 
-function federationTiles({live, depths, curves}) {
-  const kept = depths['updates.rejected']?.ready;
+function federationTiles(run) {
+  const {last, live} = run, kept = run.depths['updates.rejected']?.ready;
   at('tiles').replaceChildren(
-    live ? versionTile(live) : tile('version', '–'), metricTile(curves),
-    tile(live?.virtual ? 'virtual time' : 'time', span(live?.elapsed_s)),
-    tile('updates counted', count(live?.counted)),
+    last ? versionTile(last) : tile('version', '–'), metricTile(run),
+    tile(last?.virtual ? 'virtual time' : 'time', span(last?.elapsed_s)),
+    tile('updates counted', count(last?.counted)),
     tile('workers', count(live?.workers), live ? several(live.slots, 'slot') : ''),
     tile('rejected, kept', count(kept), '', kept ? 'warn' : ''));
 }
 
 function federation(run) {
-  const {live} = run;
-  at('about').textContent = live ? [live.name, live.strategy, live.task, `${count(live.clients)} clients`,
-    `run ${live.run_id}`].join(' · ') : 'only its queues are visible';
+  const {last, live} = run;
+  at('about').textContent = last ? [last.name, last.strategy, last.task, ...last.clients ? [several(last.clients, 'client')] : [],
+    `run ${last.run_id}`].join(' · ') : '';
   federationTiles(run);
-  at('totals').textContent = live ? `aggregator on ${live.host} · phase: ${live.phase}` : '';
-  at('meters').replaceChildren(...live && !live.ended ? inHand(live) : []);
-  turns(live?.ended ? null : live, beats(run));
-  const drawings = curves(run, live?.virtual);
+  at('totals').textContent = live ? `aggregator on ${last.host} · phase: ${live.phase}` : '';
+  at('meters').replaceChildren(...live ? inHand(live) : []);
+  const drawings = curves(run, last?.virtual);
   arrangeCharts(drawings.slice(0, 2), drawings.slice(2));
   table(at('workers'), [
     ['worker', row => row[0]], ['last heartbeat', row => ago(row[2]), true], ['slots', row => count(row[1]), true],
     ['trains on', row => row[3] || '–'],
-  ], live?.present ?? [], 'No worker has joined yet.', live ? live.workers - live.present.length : 0);
+  ], live?.present ?? [], live ? 'No worker is connected.' : 'Only a leading aggregator knows the workers.', live ? live.workers - live.present.length : 0);
 }
 
 // ---- curves
 
 const clockOf = virtual => virtual ? 'of virtual time' : 'into the run';
+// In a simulation without [devices], all versions have the time 0.
+const isTimeless = ({virtual, curves}) => virtual && curves.every(({points}) => points.every(point => !point[TIME]));
 const along = clock => ({place: at('along').value === 'version' ? VERSION : TIME, clock});
+
+// The reader's choice of the axis counts wherever there is a time.
+let wantedAxis = 'time';
+
+function chooseAxis(run) {
+  const lacksTime = (run.virtual && !run.elapsed_s) || state.others.some(isTimeless);
+  at('along').disabled = Boolean(lacksTime);
+  if (at('along') !== document.activeElement) at('along').value = lacksTime ? 'version' : wantedAxis;
+}
 
 function arrangeCharts(lead, others) {
   arrange(at('lead'), lead, Math.max(400, at('main').clientWidth / 2.5), 320);
@@ -279,7 +279,7 @@ function curves(run, virtual) {
 }
 
 function runCharts(run) {
-  const [first = blank('evaluation', 'nothing evaluated yet'), ...others] = curves(run, run.virtual);
+  const [first = blank('evaluation', run.why_no_curve), ...others] = curves(run, run.virtual);
   const title = `${run.clients ? 'clients' : 'sites'} at work`;
   const timeline = timelineChart(run.timeline, run.live?.turns ?? [], title, along(clockOf(run.virtual)));
   arrangeCharts([first, timeline], [...others, stalenessChart(run.staleness)]);
@@ -313,7 +313,6 @@ function sites(run) {
     ['failed', row => count(row.failed), true], ['rejected', row => count(row.rejected), true],
     ...shared.map(name => [heldOut(name), site => metric(name, newest(site, name)), true]),
   ], run.sites, '', run.sites_more);
-  for (const {name, far} of run.sites) if (far) at('sites').append(element('p', `${name}: ${far}`, 'warn'));
   // The order of the rows changes, but a site should keep its colour.
   const owners = run.sites.map(({name, curves}) => ({label: name, curves}))
     .sort((one, other) => one.label.localeCompare(other.label));
@@ -326,32 +325,62 @@ function machines({columns, rows, caption, warnings}) {
   at('machines').append(element('p', caption, 'none'), ...warnings.map(text => element('p', text, 'notice warn')));
 }
 
+// Returns [kind, text, command] of all that the reader must know first.
+function notices(run) {
+  if (isLost) {
+    const since = state ? `It shows the state of ${new Date(1000 * (state.now + ahead)).toLocaleTimeString()}. ` : '';
+    return [['bad', `This page has lost its own server, fluffle watch, or the way to it. ${since
+    }The run is not affected, and the page goes on when the server is back.`]];
+  }
+  if (!run) return [['calm', chosen ? `There is no run ${chosen} now. It appears here as soon as it can be read.`
+    : `There is no run yet in ${state.folders.join(', ')}. A run appears here when it starts.`]];
+  const end = run.detail && run.status !== 'finished' ? [[KINDS[run.status] ?? 'warn', run.detail]] : [];
+  return [...end, ...run.notices];
+}
+
+function tell(all) {
+  // Unchanged notices stay, so that a reader can copy a command.
+  if (at('notices').dataset.said === JSON.stringify(all)) return;
+  at('notices').dataset.said = JSON.stringify(all);
+  at('notices').replaceChildren(...all.map(([kind, text, command]) => {
+    const made = element('p', text, `notice ${kind}`);
+    if (command) made.append(element('code', command));
+    return made;
+  }));
+}
+
+function head(run) {
+  const status = isLost ? 'no connection' : run?.status ?? '';
+  const far = status === 'running' ? `${Math.max(0, run.version)}${run.of_minutes ? '' : ofVersions(run.of_versions, '/')}` : status;
+  at('name').textContent = run?.label ?? 'Fluffle';
+  document.title = [far, run?.label ?? 'Fluffle'].filter(Boolean).join(' · ');
+  at('status').textContent = status;
+  at('status').className = `badge ${KINDS[status] ?? 'warn'}`;
+  at('health').hidden = !run || isLost;
+  if (run) health(run);
+  tell(notices(run));
+}
+
 function show() {
-  const run = state.run;
-  at('main').hidden = at('about').hidden = at('health').hidden = !run;
-  at('nothing').hidden = Boolean(run);
-  chooser();
+  // What was true only at the server's last moment is left out.
+  const run = state?.run && isLost ? {...state.run, status: '', live: null, depths: {}} : state?.run;
+  head(run);
+  at('main').hidden = at('about').hidden = !run;
+  at('main').classList.toggle('outdated', isLost);
+  if (state) chooser();
   if (!run) return;
   comparer();
+  chooseAxis(run);
   const whole = run.kind !== 'federation';
   at('recent-section').hidden = !whole;
+  at('workers-section').hidden = whole && (run.virtual || !run.clients);
   at('machines-section').hidden = !run.machines;
   if (run.machines) machines(run.machines);
   at('rejected-section').hidden = !whole || !(run.rejected.length || run.failed.length);
-  at('name').textContent = run.label;
-  document.title = !whole && !run.live ? run.label : `${run.status === 'running' ? `${Math.max(0, run.version)}${run.of_minutes ? '' : ofVersions(run.of_versions, '/')}` : run.status} · ${run.label}`;
-  // A killed aggregator cannot record that it no longer runs.
-  const status = run.status === 'running' && run.live && !beats(run) ? 'silent' : run.status;
-  at('status').textContent = status;
-  at('status').className = `badge ${KINDS[status] ?? 'warn'}`;
-  const said = [run.live?.waits, run.broker?.why, ...run.broker?.unseen ?? []].filter(Boolean);
-  at('trouble').hidden = !said.length;
-  at('trouble').textContent = said.join('; ');
-  queues(run.depths ?? run.live?.depths ?? {}, Boolean(run.depths));
-  health(run);
-  at('detail').hidden = !run.detail || run.status === 'finished';
-  at('detail').className = `notice ${KINDS[run.status] ?? 'warn'}`;
-  at('detail').textContent = run.detail ?? '';
+  queues(run.live?.virtual ? {} : run.live?.depths ?? run.depths ?? {});
+  turns(run.live);
+  const pooled = run.live && !run.live.virtual && run.live.in_flight !== null;
+  at('connected').textContent = pooled ? `· ${count(whole ? run.live.pooled_workers : run.live.workers)} connected` : '';
   if (!whole) {
     at('sites-section').hidden = true;
     return federation(run);
@@ -364,7 +393,6 @@ function show() {
   tiles(run);
   meters(run);
   totals(run);
-  turns(run.live, beats(run));
   runCharts(run);
   table(at('recent'), [
     ['client', row => row.client], ['worker', row => row.worker],
@@ -372,9 +400,12 @@ function show() {
     ['from', row => count(row.base), true], ['into', row => count(row.version), true],
     ['stale', row => count(row.staleness), true],
   ], run.recent, 'No update has been recorded yet.');
+  // A snapshot names only some of many workers.
+  const unnamed = run.live?.workers > run.live?.present.length ? '–' : 'gone';
   table(at('workers'), [
-    ['worker', row => row.name], ['last heartbeat', row => ago(row.seen_at), true],
-    ['slots', row => count(row.slots), true], ['updates', row => count(row.updates), true], ['mean training', row => span(row.train_s), true],
+    ['worker', row => row.name],
+    ...pooled ? [['is', row => row.slots === null ? unnamed : `connected, ${several(row.slots, 'slot')}`]] : [],
+    ['last heartbeat', row => ago(row.seen_at), true], ['updates', row => count(row.updates), true], ['mean training', row => span(row.train_s), true],
     ['trains on', row => row.trained_on || '–'],
   ], run.workers, 'No worker has sent an update yet.', run.workers_more);
   sites(run);
@@ -386,36 +417,50 @@ function show() {
 }
 
 function chooser() {
-  at('chooser').hidden = state.runs.length < 2;
   const list = at('runs');
-  if (list === document.activeElement) return;  // it may be open
-  list.replaceChildren(...state.runs.map(one => {
-    const made = element('option', !one.status ? one.label : `${one.label} · ${one.status === 'running'
-      ? `${Math.max(0, one.version)}${ofVersions(one.of_versions, ' of ')}` : one.status}`);
-    made.value = one.label;
-    made.selected = state.run !== null && one.label === state.run.label;
-    return made;
-  }));
+  const texts = new Map([['', 'the newest'], ...chosen ? [[chosen, chosen]] : []]);
+  for (const one of state.runs) texts.set(one.label, !one.status ? one.label : `${one.label} · ${one.status === 'running'
+    ? `${Math.max(0, one.version)}${ofVersions(one.of_versions, ' of ')}` : one.status}`);
+  at('chooser').hidden = texts.size < 3 && Boolean(state.run || !state.runs.length);
+  // Entries keep their places, because the list may be open.
+  for (const option of [...list.options]) if (!texts.has(option.value)) option.remove();
+  for (const [label, text] of texts) {
+    const option = [...list.options].find(one => one.value === label) ?? list.appendChild(new Option('', label));
+    if (option.text !== text) option.text = text;
+  }
+  if (list.value !== chosen) list.value = chosen;
 }
 
 // ---- the stream
+
+// The server sends an event every few seconds. A frozen server or tunnel only falls silent.
+const PATIENCE_MS = 12_000, AGAIN_MS = 2000;
+
+function later(action, delay) {
+  clearTimeout(watchdog);
+  watchdog = setTimeout(action, delay);
+}
+
+function lose() {
+  isLost = true;
+  show();
+  later(listen, AGAIN_MS);
+}
 
 function listen() {
   events?.close();
   const wanted = [...chosen ? [['run', chosen]] : [], ...[...compared].map(label => ['with', label])];
   events = new EventSource(`events?${new URLSearchParams(wanted)}`);
+  // The first look at many long runs takes its time.
+  later(lose, 5 * PATIENCE_MS);
   events.onmessage = event => {
     state = JSON.parse(event.data);
     ahead = Date.now() / 1000 - state.now;
-    at('link').textContent = '';
-    at('link').className = '';
+    isLost = false;
+    later(lose, PATIENCE_MS);
     show();
   };
-  events.onerror = () => {
-    at('link').textContent = 'no connection to fluffle watch; trying again';
-    at('link').className = 'lost';
-    if (events.readyState === EventSource.CLOSED) setTimeout(listen, 2000);
-  };
+  events.onerror = () => { events.close(); lose(); };
 }
 
 at('runs').addEventListener('change', event => {
@@ -424,13 +469,12 @@ at('runs').addEventListener('change', event => {
   event.target.blur();
   listen();
 });
-at('along').addEventListener('change', show);
+at('along').addEventListener('change', ({target}) => { wantedAxis = target.value; show(); });
 at('compared').addEventListener('change', ({target}) => {
   if (target.checked) compared.add(target.value); else compared.delete(target.value);
   listen();
 });
 addEventListener('hashchange', () => { choose(); listen(); });
 addEventListener('resize', () => { if (state) show(); });
-setInterval(() => { if (state?.run) health(state.run); }, 1000);
 choose();
 listen();

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import threading
 import time
 from collections.abc import Collection, Sequence
@@ -20,7 +21,7 @@ MAX_RUNS = 100
 #: The folders are searched again only after this time, in seconds.
 _FRESH_S = 0.5
 #: The fields of a run in the list.
-_BRIEF = ("label", "name", "status", "version", "of_versions")
+_BRIEF = ("label", "status", "version", "of_versions")
 
 
 class RunDiscovery:
@@ -39,38 +40,49 @@ class RunDiscovery:
         """Returns the state for the page. ``runs`` is the list of all runs, newest first. ``run``
         is the full state of one run.
 
-        ``run`` is the run with this label, or the newest run, or None if there is no run.
-        ``others`` has the curves of the runs with these labels.
+        ``run`` is the run with this label; without a label, the newest run. It is None if there is
+        no such run. ``others`` has the curves of the runs with these labels.
         """
         with self._lock:
-            if time.monotonic() - self._looked >= _FRESH_S:
-                self._find()
+            is_unknown = label is not None and label not in self._readings
+            if is_unknown or time.monotonic() - self._looked >= _FRESH_S:
+                self._find(label)
                 looks = [run for one in self._readings.values() if (run := one.look()) is not None]
-                looks.sort(key=lambda run: -run["run_started"])
+                looks.sort(key=lambda run: (-run["run_started"], run["label"]))
                 self._list = [{k: run[k] for k in _BRIEF} for run in looks]
                 self._looked = time.monotonic()
             found = {one.label: one.look for one in self._federations}
             federations = [look() for look in found.values()]
             choice = [*self._list, *({k: one[k] for k in _BRIEF} for one in federations)]
             found |= {one["label"]: self._readings[one["label"]].look for one in self._list}
-            wanted = label if label in found else next((one["label"] for one in choice), None)
-            run = found[wanted]() if wanted is not None else None
+            wanted = label or next((one["label"] for one in choice), "")
+            run = found[wanted]() if wanted in found else None
             # If a federation works on this run, its broker's state is shown with the run.
             for one in federations:
                 if run is not None and "broker" not in run and one["run_id"] == run["run_id"]:
                     run |= {"broker": one["broker"], "depths": one["depths"]}
             compared = [look() for name, look in found.items() if name in others]
             curves = [_curves(one) for one in compared if one is not None]
-            return {"runs": choice, "run": run, "others": curves}
+            folders = [_text(folder.absolute()) for folder in self._folders]
+            return {"runs": choice, "run": run, "others": curves, "folders": folders}
 
-    def _find(self) -> None:
-        found = [place for folder in self._folders for place in _run_folders(folder)]
-        newest = sorted(found, key=lambda one: -one[0])[:MAX_RUNS]
-        labels = _labels([folder for _, folder in newest])
-        self._readings = {
-            label: self._readings.get(label) or RunReading(folder, label)
-            for label, (_, folder) in zip(labels, newest, strict=True)
+    def _find(self, chosen: str | None) -> None:
+        found = {
+            self._label(watched, folder): (changed_at, folder)
+            for watched in self._folders
+            for changed_at, folder in _run_folders(watched)
         }
+        newest = sorted(found, key=lambda label: (label != chosen, -found[label][0]))[:MAX_RUNS]
+        self._readings = {
+            label: self._readings.get(label) or RunReading(found[label][1], label)
+            for label in newest
+        }
+
+    def _label(self, watched: Path, folder: Path) -> str:
+        """Returns a run's name on the page, which does not depend on the other runs."""
+        if len(self._folders) > 1:
+            return _text(folder if folder.name else folder.resolve())
+        return _text(folder.resolve().name if folder == watched else folder.relative_to(watched))
 
 
 def _curves(run: dict[str, Any]) -> dict[str, Any]:
@@ -89,9 +101,6 @@ def _run_folders(folder: Path) -> list[tuple[float, Path]]:
     return found
 
 
-def _labels(folders: Sequence[Path]) -> list[str]:
-    """Returns the folders' names, with parent folders if the names alone are not unique."""
-    names = [folder.resolve().name for folder in folders]
-    if len(set(names)) == len(names):
-        return names
-    return [str(Path(*folder.resolve().parts[-3:])) for folder in folders]
+def _text(path: Path | str) -> str:
+    """A folder's name may contain bytes that are not valid text."""
+    return os.fsencode(path).decode("utf-8", "backslashreplace")

@@ -11,23 +11,32 @@ import math
 from collections.abc import Mapping
 from contextlib import suppress
 from heapq import nlargest
-from operator import itemgetter
 from pathlib import Path
 from typing import Any
 
 from fluffle.aggregator.ledger import view
+from fluffle.aggregator.ledger.client_rows import CLIENTS, stored_names
 from fluffle.aggregator.ledger.corruption_checks import STUMBLES
 from fluffle.aggregator.ledger.experiment_and_environment import training_devices
 from fluffle.aggregator.ledger.facts.link_limit import link_advice
+from fluffle.aggregator.ledger.facts.quality_decline import decline_of
 from fluffle.aggregator.ledger.facts.sites import Site, results_since
 from fluffle.aggregator.ledger.facts.totals import UpdateSums
 from fluffle.aggregator.ledger.facts.worker_totals import WorkerTotals, add_work
+from fluffle.aggregator.ledger.leader_file import last_leader
 from fluffle.aggregator.ledger.reader import LEDGER, LedgerReader, NoRun
+from fluffle.aggregator.ledger.run_life import Life, Recorded, life_in
 from fluffle.base.errors import describe
 from fluffle.config.differences import truncate
 from fluffle.monitor.live.timeline import timeline_of
 from fluffle.monitor.machine_table import machine_table, machine_warnings
-from fluffle.monitor.stall_diagnosis import why_it_waits
+from fluffle.monitor.site_table import site_alerts
+from fluffle.monitor.stall_diagnosis import (
+    resume_command_of,
+    why_no_curve,
+    why_no_progress,
+    why_rejected,
+)
 from fluffle.monitor.throughput import ends_by_time, expected_end
 from fluffle.schemas import UserError
 from fluffle.schemas.messages import VALIDATION
@@ -35,7 +44,7 @@ from fluffle.schemas.metrics.client_spread import CLIENT
 from fluffle.schemas.metrics.criterion import Criterion
 from fluffle.schemas.settings import ENDLESS
 from fluffle.schemas.wire.rejection_reasons import REASONS as MEANINGS
-from fluffle.schemas.wire.run_status import LIVE, MAX_BYTES, RunStatus, parse_run_status
+from fluffle.schemas.wire.run_status import RunStatus
 
 _log = logging.getLogger(__name__)
 
@@ -64,7 +73,7 @@ _RECENT = {
 _AS_THEY_ARE = (
     "run_id",
     "virtual",
-    "status",
+    "diverged_at",
     "version",
     "epoch",
     "elapsed_s",
@@ -89,6 +98,15 @@ class RunReading:
         """``label``: the run's name on the page."""
         self.label = label
         self._folder = folder
+        self._seen: tuple[int, ...] = ()
+        self._now: tuple[dict[str, Any], Recorded] | None = None
+        self._leader: tuple[str, int] | None = None
+        self._names: dict[str, str] = {}
+        self._names_seen: tuple[int, ...] = ()
+        self._forget()
+
+    def _forget(self) -> None:
+        """Read the run from its start again."""
         self._facts: view.RunFacts | None = None
         self._workers: dict[str, WorkerTotals] = {}
         #: Version -> (seconds into the run, metrics) of its newest evaluation.
@@ -96,19 +114,18 @@ class RunReading:
         #: The same for each site that has a row, and the curves that are made from it.
         self._at_sites: dict[str, dict[int, tuple[float, dict[str, Any]]]] = {}
         self._site_curves: dict[str, list[dict[str, Any]]] = {}
-        self._seen: tuple[int, ...] = ()
-        self._now: dict[str, Any] | None = None
+        self._decline = ""
 
     def look(self) -> dict[str, Any] | None:
         """Returns the run's current state, or None before there is a readable run.
 
         If the ledger cannot be read now, for example while it is moved, the last state stays.
         """
-        seen = self._signature()
-        if seen and seen != self._seen:
+        seen = self._signature(LEDGER, f"{LEDGER}-wal")
+        if seen and (seen := seen + self._signature(CLIENTS)) != self._seen:
             try:
                 with view.open_ledger(self._folder) as ledger:
-                    self._now = self._read(ledger)
+                    self._now = self._read(ledger), Recorded.of(ledger)
                 self._seen = seen
             except NoRun:
                 pass  # the run does not exist yet, or its folder was moved
@@ -117,38 +134,56 @@ class RunReading:
                 _log.warning("%s cannot be shown: %s", self._folder, describe(error, _TEXT))
         if self._now is None:
             return None
-        status = view.status_of(self._folder, self._now["status"])
-        live = read_status_file(self._folder, self._now["run_id"]) if status == "running" else None
+        facts, recorded = self._now
+        life = life_in(self._folder, recorded)
+        state = life_for_page(life)
         return {
-            **self._now,
-            "status": status,
-            "live": live and status_for_page(live),
+            **facts,
+            **state,
+            "notices": [*state["notices"], *facts["notices"]],
             "trained_on": [_cut(device, _TEXT) for device in training_devices(self._folder)],
-            "workers": self._worker_rows(live),
-            "sites": self._site_rows(live),
+            "workers": self._worker_rows(life.live),
+            "sites": self._site_rows(life.live),
         }
 
-    def _signature(self) -> tuple[int, ...]:
-        """Returns values that change whenever the ledger changes."""
+    def _signature(self, *names: str) -> tuple[int, ...]:
+        """Returns values that change whenever these files change."""
         found: list[int] = []
-        for name in (LEDGER, f"{LEDGER}-wal"):
+        for name in names:
             with suppress(OSError):
                 stat = (self._folder / name).stat()
                 found += [stat.st_mtime_ns, stat.st_size]
         return tuple(found)
 
-    def _read(self, ledger: LedgerReader) -> dict[str, Any]:
+    def _continues(self, ledger: LedgerReader) -> bool:
+        """Returns whether the ledger still has all that was read. A new leader may begin at an
+        earlier checkpoint or backup, or another run.
+        """
+        known = self._leader
+        if leader := last_leader(self._folder):
+            self._leader = leader.host, leader.pid
         before = self._facts
-        now = view.read_run_facts(ledger, self._facts)
-        if before is not None and before.run_id != now.run_id:  # the folder has another run now
-            before = None
-            self._workers = {}
-            self._evaluated = {}
-            self._at_sites = {}
+        if before is None or known != self._leader:
+            return False
+        stamp = ledger.meta["run_id"], int(ledger.meta["epoch"])
+        return stamp == (before.run_id, before.epoch) and before.version <= ledger.latest_version()
+
+    def _name_of(self, client: str) -> str:
+        return self._names.get(client) or _cut(client)
+
+    def _read(self, ledger: LedgerReader) -> dict[str, Any]:
+        if not self._continues(ledger):
+            self._forget()
+        if (seen := self._signature(CLIENTS)) != self._names_seen:
+            self._names, self._names_seen = stored_names(self._folder), seen
+        before = self._facts
+        now = view.read_run_facts(ledger, before)
         evaluated = view.evaluations_since(ledger, before)
         self._workers = add_work(ledger, self._workers, before.last_update if before else 0)
         self._evaluated |= evaluated
         self._facts = now
+        if evaluated or now.status != "running":
+            self._decline = str(decline_of(ledger) or "")
         self._site_curves = {site.name: self._curves_of(site, ledger) for site in self._sites()}
         reasons = [*now.rejected.items()]  # the most frequent come first
         settings = now.experiment
@@ -156,7 +191,11 @@ class RunReading:
         by_time = ends_by_time(settings.experiment, now.version, now.elapsed_s)
         timeline = timeline_of(ledger, now)
         for client in timeline["clients"]:
-            client["name"] = _cut(client["name"])
+            client["name"] = self._name_of(client["id"])
+        recent = [
+            dict(zip(_RECENT.values(), row, strict=True))
+            for row in view.updates(ledger, [*_RECENT], "newest", ROWS)
+        ]
         found = {
             **{name: getattr(now, name) for name in _AS_THEY_ARE},
             "label": self.label,
@@ -164,10 +203,11 @@ class RunReading:
             "strategy": settings.aggregation.strategy,
             "task": settings.task.name,
             "mode": settings.participation.mode,
-            "detail": _cut(now.detail, _TEXT),
+            "detail": _cut(now.detail, 2 * _TEXT),
+            "notices": [["warn", text] for text in self._warnings(now) if text],
+            "why_no_curve": why_no_curve(settings, now.virtual),
             "of_versions": settings.experiment.versions,
             **({"of_minutes": settings.experiment.max_minutes} if by_time else {}),
-            "changed_at": max(self._signature()[::2], default=0) / 1e9,
             "run_started": float(now.run_started),
             "left_s": None if now.pace_s is None or left > ENDLESS / 2 else now.pace_s * left,
             "clients": settings.task.clients,
@@ -179,24 +219,29 @@ class RunReading:
             "rejected_more": sum(times for _, times in reasons[REASONS:]),
             "staleness": _bars(now.by_staleness),
             "mean_staleness": _mean(now.by_staleness),
-            "curves": curves_of(self._evaluated, settings.experiment.best_by),
+            "curves": curves_of(self._evaluated, settings.experiment.best_by, now.diverged_at),
             "timeline": timeline,
             "recent": [
-                {
-                    name: _cut(value) if isinstance(value, str) else _finite(value)
-                    for name, value in zip(_RECENT.values(), row, strict=True)
-                }
-                for row in view.updates(ledger, [*_RECENT], "newest", ROWS)
+                {name: _finite(value) for name, value in row.items()}
+                | {"client": self._name_of(row["client"]), "worker": _cut(row["worker"])}
+                for row in recent
             ],
             "workers_more": max(0, len(self._workers) - ROWS),
             "machines": self._machines(ledger),
             "sites_more": max(0, len(now.sites) - ROWS),
             "failed": [
-                [_cut(client), _cut(worker), _cut(reason, _TEXT), at]
+                [self._name_of(client), _cut(worker), _cut(reason, _TEXT), at]
                 for client, worker, reason, at in view.newest_failures(ledger, 5)
             ],
         }
         return {name: _finite(value) for name, value in found.items()}
+
+    def _warnings(self, now: view.RunFacts) -> list[str]:
+        """Returns what ``fluffle status`` warns of, too."""
+        of_sites = [alert for site in now.sites for alert in site_alerts(site)]
+        # A site's own sentence says more about the same rejections.
+        rejected = "" if now.sites else why_rejected(now.counted, now.rejected)
+        return [self._decline if now.diverged_at is None else "", rejected, *of_sites[:ROWS]]
 
     def _machines(self, ledger: LedgerReader) -> dict[str, Any] | None:
         """Returns the table by machine as text; None if the run has no such table."""
@@ -212,14 +257,18 @@ class RunReading:
         }
 
     def _worker_rows(self, live: RunStatus | None) -> list[dict[str, Any]]:
-        """Returns the workers with the newest heartbeat: a message or a counted update."""
+        """Returns the present workers, then the others, each by its last message."""
         sites = {site.name for site in self._facts.sites} if self._facts else set()
         said = live.present if live else ()
         here = {one.name: one for one in said if one.name not in sites}
-        heard = {name: worker.made_at or 0.0 for name, worker in self._workers.items()}
+        heard = {
+            name: worker.made_at or 0.0
+            for name, worker in self._workers.items()
+            if name not in sites
+        }
         for name, present in here.items():
             heard[name] = max(heard.get(name, 0.0), present.heard_at)
-        newest = nlargest(ROWS, heard.items(), key=itemgetter(1))
+        newest = nlargest(ROWS, heard.items(), key=lambda one: (one[0] in here, one[1]))
         rows = []
         for name, seen_at in newest:
             worker = self._workers.get(name, WorkerTotals())
@@ -267,26 +316,43 @@ class RunReading:
         ]
 
 
-def read_status_file(folder: Path, run_id: str) -> RunStatus | None:
-    """Returns the last state that the leader wrote into the run folder; None if there is none."""
-    try:
-        with (folder / LIVE).open("rb") as file:
-            live = parse_run_status(file.read(MAX_BYTES + 1))
-    except OSError:
-        return None
-    return live if live is not None and live.run_id == run_id else None
-
-
-def status_for_page(live: RunStatus, shift_s: float = 0.0) -> dict[str, Any]:
-    """Returns the last state of the run that the leader has published, in the form for the page.
-    shift_s: how far the leader's clock is behind this machine's.
+def life_for_page(life: Life, shift_s: float = 0.0) -> dict[str, Any]:
+    """Returns all that the page shows of the present: the status, the notices, and the leader's
+    snapshot unless it is outdated. shift_s: how far the leader's clock is behind this machine's.
     """
+    live = life.live
+    rests = bool(live and live.rests)
+    cause = why_no_progress(life)
+    command = resume_command_of(life)
+    kind = "calm" if rests else "bad" if life.status == "interrupted" else "warn"
+    notices = [
+        [kind, cause.removesuffix(command), command],
+        ["warn", live.missing_evaluator if live else ""],
+    ]
+    return {
+        "status": "resting" if rests else life.word,
+        "is_held_up": bool(cause),
+        "heard_at": life.heard_at,
+        "notices": [notice for notice in notices if notice[1]],
+        "live": live and _snapshot_for_page(live, shift_s),
+    }
+
+
+def _snapshot_for_page(live: RunStatus, shift_s: float) -> dict[str, Any]:
+    turns = live.in_flight or 0
+    queue = live.depths.get("assignments")
+    # The queue was counted earlier than the turns, and may hold a turn twice.
+    waiting = min(queue.ready, turns - sum(bool(t.worker) for t in live.turns)) if queue else 0
+    is_unserved = queue is not None and queue.consumers == 0 and not live.pooled_workers
     return {
         **live.model_dump(exclude={"turns", "present"}),
         "at": live.at + shift_s,
-        "waits": why_it_waits(live),
+        "waiting": turns if is_unserved else waiting,
         "transfers": [[_cut(name), _cut(text, _TEXT)] for name, text in live.transfers.items()],
-        "turns": [[_cut(t.client), t.version, t.for_s, _cut(t.worker or "")] for t in live.turns],
+        "turns": [
+            [t.client, t.version, t.for_s, _cut(t.worker or ""), _cut(t.name or t.client)]
+            for t in live.turns
+        ],
         "present": [
             [_cut(one.name), one.slots, one.heard_at + shift_s, _cut(one.trained_on, _TEXT)]
             for one in live.present
@@ -295,15 +361,23 @@ def status_for_page(live: RunStatus, shift_s: float = 0.0) -> dict[str, Any]:
 
 
 def curves_of(
-    evaluated: Mapping[int, tuple[float, Mapping[str, Any]]], best_by: str | None = None
+    evaluated: Mapping[int, tuple[float, Mapping[str, Any]]],
+    best_by: str | None = None,
+    diverged_at: int | None = None,
 ) -> list[dict[str, Any]]:
     """Returns a curve for each metric: ``points`` of (version, seconds into the run, value).
 
     evaluated: version -> (seconds into the run, metrics). best_by: as in the experiment. The
-    metric that decides comes first.
+    metric that decides comes first. diverged_at: from this version on, an evaluation lacks a
+    metric because it was not finite, so the value is None.
     """
     order = sorted(evaluated.items())
     names = dict.fromkeys(name for _, (_, metrics) in order[-1:] for name in metrics)
+    if diverged_at is not None:
+        earlier = [metrics for version, (_, metrics) in order if version < diverged_at]
+        lost = dict.fromkeys(earlier[-1] if earlier else ["loss"])
+        names = lost | names
+        order = [(v, (at, m if v < diverged_at else {**lost, **m})) for v, (at, m) in order]
     # Metrics that were measured during the whole run come first: those on validation examples.
     usual = (f"{VALIDATION}accuracy", f"{VALIDATION}loss", "accuracy", "loss")
     deciding = [part + name for part in (VALIDATION, "") for name in _deciding(best_by)]

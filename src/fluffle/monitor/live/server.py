@@ -1,7 +1,7 @@
 """The web server of the live page: four files and one stream of events, only on this machine.
 
-The server uses server-sent events (https://html.spec.whatwg.org/multipage/server-sent-events.html),
-so the browser reconnects by itself. No request can change anything.
+The server uses server-sent events (https://html.spec.whatwg.org/multipage/server-sent-events.html).
+No request can change anything.
 """
 
 from __future__ import annotations
@@ -20,8 +20,9 @@ from fluffle.base.local_server import ADDRESS, LocalServer
 from fluffle.monitor.live.run_discovery import RunDiscovery
 
 #: In seconds: the time between two looks at the runs, and between two events if nothing changes.
+#: Without events, the page knows that it has lost this server.
 _EVERY_S = 1.0
-_QUIET_S = 10.0
+_QUIET_S = 3.0
 #: How soon a stream notices that the server should end.
 _NOTICE_S = 0.2
 _FILES = {

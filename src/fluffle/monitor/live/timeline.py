@@ -20,8 +20,8 @@ _RECORDS = 2000
 def timeline_of(ledger: LedgerReader, now: view.RunFacts) -> dict[str, Any]:
     """Returns the newest ``versions``, each with its time in seconds into the run, and ``clients``.
 
-    A client has ``updates`` of (base version, version, staleness, seconds until its answer or
-    None), and ``lost`` turns of (newest version at that time, "dropout" or "failure").
+    A client has an ``id``, ``updates`` of (base version, version, staleness, seconds until its
+    answer or None), and ``lost`` turns of (newest version at that time, "dropout" or "failure").
     ``clients_more`` other clients were active too.
     """
     versions = view.newest_versions(ledger, VERSIONS + 1)
@@ -46,7 +46,7 @@ def timeline_of(ledger: LedgerReader, now: view.RunFacts) -> dict[str, Any]:
     return {
         "versions": [[one.version, one.elapsed_s] for one in versions],
         "clients": [
-            {"name": name, "updates": updates[name][:_OF_CLIENT], "lost": lost[name][:_OF_CLIENT]}
+            {"id": name, "updates": updates[name][:_OF_CLIENT], "lost": lost[name][:_OF_CLIENT]}
             for name in names[:CLIENTS]
         ],
         "clients_more": len(names[CLIENTS:]),
