@@ -351,7 +351,7 @@ def test_what_cannot_be_drawn_says_why(tmp_path: Path, real: RunData) -> None:
     quiet = read_runs([write_run(tmp_path / "quiet", metrics={}, losses=False)])
     with pytest.raises(EmptyFigure, match="no dropout, no rejected message and no failure"):
         figures.losses(quiet)
-    with pytest.raises(EmptyFigure, match="no evaluator .* has measured a version"):
+    with pytest.raises(EmptyFigure, match=r"no evaluator .* has measured a version"):
         progress(quiet, "time")
 
 
