@@ -149,7 +149,9 @@ def _with_workers(
     if placement.workers:
         evaluator = WorkerThreads(broker, 0, evaluates, states)
         return service, WorkerProcesses(replace(placement, url=amqp), False, run, beside=evaluator)
-    return service, WorkerThreads(broker, placement.slots, evaluates, states, placement.processes)
+    return service, WorkerThreads(
+        broker, placement.slots, evaluates, states, placement.processes, placement.delay_s
+    )
 
 
 def _simulated(

@@ -1,4 +1,4 @@
-"""Under the real clock, the slots of a worker train a ``TorchTask`` in processes."""
+"""Slots train a ``TorchTask`` in processes. By default, a short run starts none."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import os
 import sys
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
@@ -29,6 +29,7 @@ from fluffle.worker.services.slot_processes import ProcessTrainer, SlotProcesses
 from fluffle.worker.tasks.torch.settings import TorchSettings
 from fluffle.worker.training.interface import Job
 from fluffle.worker.training.interrupt import TrainingStopped
+from tests.integration.processes import wait_until
 from tests.simulation.drift import is_running, pids
 
 torch = pytest.importorskip("torch")
@@ -225,6 +226,63 @@ def test_slots_take_turns_with_a_task_that_cannot_be_sent(said: list[str]) -> No
     np.testing.assert_equal(results[1].tensors, in_thread.train(base, JOB).tensors)
     (line,) = [line for line in said if "one after the other" in line]
     assert "cannot pickle '_thread.lock'" in line
+
+
+def noting_task(folder: Path, here: Callable[[], object] = lambda: None) -> Any:
+    """Each training leaves its process's id in the folder. In this process, it calls ``here``."""
+    (folder / "pids").mkdir(parents=True)
+    own = os.getpid()
+
+    def augment(x: Any) -> Any:
+        (folder / "pids" / str(os.getpid())).touch()
+        if os.getpid() == own:
+            here()
+        return x + torch.rand(1)
+
+    return fl.torch_task(cnn, pictures(120), pictures(9), augment=augment)
+
+
+def weights_after_run(task: Any, folder: Path, **keys: Any) -> str:
+    finished = fl.run(
+        task=task, clients=4, versions=2, strategy="scaffold", optimizer="sgd", mode="cohort",
+        out=folder / "run", progress=False, **keys,
+    )  # fmt: skip
+    return tensors_sha256(finished.weights("last"))
+
+
+@pytest.mark.parametrize("clock", ["real", "virtual"])
+def test_a_short_run_starts_no_process_by_default(
+    clock: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("fluffle.runner.default_process_count.DELAY_S", 3600.0)
+    weights_after_run(noting_task(tmp_path), tmp_path, clock=clock)
+    assert pids(tmp_path) == {os.getpid()}
+
+
+@pytest.mark.skipif(cores() == 1, reason="one core gets no processes")
+def test_a_simulation_that_moves_to_processes_has_the_bytes_of_one_slot(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def wait_for_a_process() -> None:
+        if threading.current_thread().name.startswith("slot"):
+            wait_until(lambda: len(pids(tmp_path)) > 1, patience_s=300)
+
+    monkeypatch.setattr("fluffle.runner.default_process_count.DELAY_S", 0.01)
+    moved = weights_after_run(noting_task(tmp_path, wait_for_a_process), tmp_path, clock="virtual")
+    alone = tmp_path / "alone"
+    assert len(pids(tmp_path)) > 1
+    assert moved == weights_after_run(noting_task(alone), alone, clock="virtual", slots=1)
+
+
+def test_a_long_training_moves_to_a_process_that_starts_later(tmp_path: Path) -> None:
+    in_thread = trainer_of(noting_task(tmp_path))
+    base = in_thread.initial()
+    with closing(SlotProcesses(1, delay_s=0.01)) as processes:
+        trainer = ProcessTrainer(in_thread.plan, processes)
+        with pytest.raises(TrainingStopped):
+            trainer.train(base, replace(JOB, epochs=10**9), lambda: len(pids(tmp_path)) > 1)
+        trained = trainer.train(base, JOB)
+    np.testing.assert_equal(trained.tensors, in_thread.train(base, JOB).tensors)
 
 
 @pytest.mark.parametrize("workers", [0, 2])
