@@ -439,8 +439,11 @@ class Coordinator:
         """Returns what the model that is published now tells workers. Backoffs begin with it."""
         if self.phase != "running" or not self.workers:
             return WorkerNews()
+        if not self._publisher.attempts.number:
+            self._dispatcher.plan_round(now)
         backoffs = {worker_key(name): s for name, s in self.workers.begin_backoffs(now).items()}
-        prefetch = pays_to_prefetch(self.experiment, self.workers.slots(now))
+        may_be_late = not self.experiment.has_grace or self.rounds.has_spares(now)
+        prefetch = may_be_late and pays_to_prefetch(self.experiment, self.workers.slots(now))
         return WorkerNews([*self._dispatcher.finished], backoffs, prefetch)
 
     def on_evaluator(self) -> None:

@@ -12,8 +12,8 @@ If you change which worker trains a turn, extend the oracles ``all_orders_of_wor
 
 from __future__ import annotations
 
-from collections import deque
-from collections.abc import Iterator
+from collections import Counter, deque
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from itertools import count
 from math import inf
@@ -161,12 +161,8 @@ class Dispatcher:
         self._note_taken(turn.assignment_id, record)
         reported_s = update.train_s + (update.download_s or 0.0) + (update.upload_s or 0.0)
         since = max(record.sent_at, record.waited_at, self._has_slots_since)
-        seconds = max(reported_s, now - since)
-        best_s = max(self._durations.add(update, seconds, record.speculations > 0), LOOK_S)
-        self._workers.note_slowness(update.worker, seconds / best_s)
-        for loser, attempt in record.attempts.items():
-            at_least = (now - attempt.began_at) / best_s
-            self._workers.note_slowness(loser, max(at_least, self._workers.slowness([loser])))
+        losers = {name: now - attempt.began_at for name, attempt in record.attempts.items()}
+        self._durations.add(update, max(reported_s, now - since), losers, now)
 
     def counted(self, update: ClientUpdate) -> None:
         """Note an update that makes all other trainings of its turn useless."""
@@ -255,7 +251,10 @@ class Dispatcher:
         may_speculate = (
             self._may_speculate and len(self._workers) > 1 and bool(slots) and takers != 0
         )
-        turns.sort(key=lambda t: -self._workers.slowness(self._records[t.assignment_id].attempts))
+        busy = Counter(name for record in self._records.values() for name in record.attempts)
+        rivals = [name for name, own in self._workers.takers(now).items() if own > busy[name]]
+        if may_speculate and idle > 0:  # the turn that will end last gets the first idle slot
+            turns.sort(key=lambda t: -self._seconds(t, self._records[t.assignment_id].attempts))
         for turn in turns:
             record = self._records[turn.assignment_id]
             gone = self._end_silent_attempts(turn, record, now) if slots else []
@@ -268,7 +267,7 @@ class Dispatcher:
                 record.waited_at = now
                 if self._may_drop_out:  # its timeout tells a slow device from a dropout
                     self._turns.prolong(turn, now)
-            known = self._circumstances(turn, record, may_speculate, has_room, idle)
+            known = self._circumstances(turn, record, may_speculate, has_room, idle, rivals)
             step = next_step(record, known, now)
             if step == "speculate":
                 idle -= not record.is_unseen
@@ -283,7 +282,13 @@ class Dispatcher:
                 self._note_queued(record, now)
 
     def _circumstances(
-        self, turn: Assignment, record: TurnRecord, may_speculate: bool, has_room: bool, idle: int
+        self,
+        turn: Assignment,
+        record: TurnRecord,
+        may_speculate: bool,
+        has_room: bool,
+        idle: int,
+        rivals: list[str],
     ) -> Circumstances:
         may_retry = turn.kind == "train" and not (self.adds_noise or self._may_drop_out)
         may_speculate = may_speculate and may_retry and turn.client not in self._suspects
@@ -300,9 +305,13 @@ class Dispatcher:
             has_slots_since=self._has_slots_since if has_room else inf,
             # A client without an update may hang, so it does not get the last slot.
             has_spare_slot=idle > (turn.client not in self._durations),
-            usual_s=self._durations.usual_s(turn.client, record.examples) if is_timed else inf,
-            slowness=self._workers.slowness(record.attempts),
+            usual_s=self._seconds(turn, record.attempts) if is_timed else inf,
+            rival_s=self._seconds(turn, rivals) if is_timed and record.attempts else inf,
         )
+
+    def _seconds(self, turn: Assignment, workers: Iterable[str]) -> float:
+        examples = self._records[turn.assignment_id].examples
+        return self._durations.seconds(turn.client, examples, workers)
 
     def _end_silent_attempts(self, turn: Assignment, record: TurnRecord, now: float) -> list[str]:
         gone = [
@@ -338,6 +347,14 @@ class Dispatcher:
         )
 
     # ---- the queue
+
+    def plan_round(self, now: float) -> None:
+        """Leave out the workers for which a round that begins now would only wait."""
+        experiment = self._experiment
+        if (experiment.has_grace or self._is_cohort) and not experiment.has_own_speeds:
+            self._workers.sit_out({}, now)
+            slots = self._workers.takers(now)
+            self._workers.sit_out(self._durations.too_slow(slots, experiment.concurrency, now), now)
 
     def admit(self, issued: list[Assignment], now: float) -> list[Assignment]:
         """Returns those of these new turns that enter the queue now. ``take`` has the others."""

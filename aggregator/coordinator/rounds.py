@@ -40,6 +40,8 @@ _RECENT = 100
 #: A wait is judged again when this part of its clients has changed. Otherwise, the time of a round
 #: would grow with the square of its clients.
 _CHANGE = 1 / 32
+#: With fewer clients for each slot, the spares' late updates cost more rounds than they save time.
+_SPARES_FROM = 3
 
 
 class Quorum(NamedTuple):
@@ -167,7 +169,7 @@ class Rounds:
         limit = experiment.max_staleness
         return (
             self._workers.waits_for_links
-            and 0 < self._workers.slots(now) < experiment.concurrency
+            and 0 < _SPARES_FROM * self._workers.slots(now) <= experiment.concurrency
             and (limit is None or limit > 1)
             and not experiment.may_have_epsilon  # a further training costs privacy
         )

@@ -11,15 +11,12 @@ from dataclasses import dataclass, field
 from math import inf
 from typing import Literal, NamedTuple
 
+from fluffle.aggregator.coordinator.turn_durations import beats
 from fluffle.schemas.hang_timeout import FIRST_REPORT_S
 
 #: A turn may take this multiple of its usual time, but at least so many seconds more.
 _FACTOR = 2.0
 _MARGIN_S = 3.0
-#: A speculative attempt must be expected to beat a slow worker by this share of its own time, and
-#: by so many seconds.
-_LEAD_SHARE = 0.25
-_LEAD_S = 1.0
 #: If an idle worker has not reported a turn after this time, in seconds, nobody trains it.
 _UNSEEN_S = FIRST_REPORT_S + 2.0
 #: The most speculative attempts of a turn, and the most retries. Vanished machines may swallow
@@ -78,9 +75,9 @@ class Circumstances(NamedTuple):
     #: Since when the workers have had a slot for every turn, and whether they have a spare one.
     has_slots_since: float
     has_spare_slot: bool
-    #: The turn's time on a usual machine, and how many times as long its workers have last needed.
+    #: The turn's time on its own worker, and on the fastest that is idle.
     usual_s: float
-    slowness: float
+    rival_s: float
 
 
 def next_step(turn: TurnRecord, known: Circumstances, now: float) -> Step:
@@ -105,6 +102,5 @@ def _is_slow(turn: TurnRecord, known: Circumstances, now: float) -> bool:
         since = max(turn.sent_at, turn.waited_at, known.has_slots_since)
         return now >= since + min(_UNSEEN_S, allowed_s)
     age_s = now - max(attempt.began_at for attempt in turn.attempts.values())
-    left_s = known.slowness * known.usual_s - age_s
-    would_win = left_s > (1 + _LEAD_SHARE) * known.usual_s + _LEAD_S
+    would_win = beats(known.rival_s, known.usual_s - age_s)
     return known.has_spare_slot and (age_s >= allowed_s or would_win)

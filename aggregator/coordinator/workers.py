@@ -2,12 +2,13 @@
 
 A worker is known by its events. Under the virtual clock there are none, and no turn is repeated.
 Each event is a heartbeat. While it trains, a worker promises the time of the next one. If none
-comes, it is *missing*. A blamed worker *backs off*: it takes no turns for a while.
+comes, it is *missing*. A blamed worker *backs off*: it takes no turns for a while. A worker that
+is too slow for a round *sits it out* in the same way.
 """
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterable
+from collections.abc import Container, Mapping
 from dataclasses import dataclass, field
 from math import ceil, inf
 
@@ -41,8 +42,6 @@ class _Worker:
     present_until: float = -inf
     #: In bytes. 0: unknown.
     memory: int = 0
-    #: How many times its client's best time its last turn has taken.
-    slowness: float = 1.0
     #: When its next heartbeat is due, and by how much one has been late at most.
     heartbeat_at: float = inf
     late_s: float = 0.0
@@ -51,12 +50,13 @@ class _Worker:
     backoffs: int = 0
     #: inf: the backoff begins with the next model, which tells the worker.
     backs_off_until: float = -inf
+    sits_out_until: float = -inf
 
     def is_missing(self, now: float) -> bool:
         return now > self.heartbeat_at + self.late_s + LATE_S
 
     def takes_turns(self, now: float) -> bool:
-        backs_off = now < self.backs_off_until < inf
+        backs_off = now < self.backs_off_until < inf or now < self.sits_out_until
         return now < self.present_until and not (self.is_missing(now) or backs_off)
 
     @property
@@ -134,15 +134,6 @@ class Workers:
         worker = self._workers.get(name)
         return worker is not None and (now >= worker.present_until or worker.is_missing(now))
 
-    def note_slowness(self, name: str, slowness: float) -> None:
-        """Note how many times its client's best time a turn has taken on this worker."""
-        if worker := self._workers.get(name):
-            worker.slowness = slowness
-
-    def slowness(self, names: Iterable[str]) -> float:
-        """Returns the slowness of the fastest of these workers."""
-        return min((self._workers[n].slowness for n in names if n in self._workers), default=1.0)
-
     def any_missing(self, now: float) -> bool:
         """Returns whether the broker may still give turns to a machine that has vanished."""
         workers = self._workers.values()
@@ -189,9 +180,18 @@ class Workers:
         """Returns the memory of each ``able`` worker."""
         return {n: self._workers[n].memory for n in sorted(self.able(now)) if n not in without}
 
+    def takers(self, now: float) -> dict[str, int]:
+        """Returns the slots of each worker that takes turns, as far as the leader can know."""
+        return {name: one.slots for name, one in self._workers.items() if one.takes_turns(now)}
+
     def slots(self, now: float) -> int:
-        """Returns the number of slots that take turns, as far as the leader can know."""
-        return sum(worker.slots for worker in self._workers.values() if worker.takes_turns(now))
+        """Returns the number of slots that take turns."""
+        return sum(self.takers(now).values())
+
+    def sit_out(self, seconds: Mapping[str, float], now: float) -> None:
+        """From the next model on, only these workers sit out."""
+        for name, worker in self._workers.items():
+            worker.sits_out_until = now + seconds.get(name, -inf)
 
     def begin_backoffs(self, now: float) -> dict[str, int]:
         """Call this for each model. Returns the seconds that are left of each worker's backoff.
@@ -201,8 +201,8 @@ class Workers:
         for name, worker in self._workers.items():
             if worker.backs_off_until == inf:
                 worker.backs_off_until = now + backoff_s(worker.backoffs)
-            if worker.backs_off_until > now:
-                backoffs[name] = ceil(worker.backs_off_until - now)
+            if (until := max(worker.backs_off_until, worker.sits_out_until)) > now:
+                backoffs[name] = ceil(until - now)
         return backoffs if backoffs and self.slots(now) else {}
 
 

@@ -1,7 +1,7 @@
 """What a model tells pooled workers about their turns, so that no message needs to reach only one
 of them. A worker may miss a model, so each model repeats the news.
 
-The news name the retried turns that are finished, and the workers that back off.
+The news name the retried turns that are finished, and the workers that back off or sit out.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from fluffle.schemas.wire.headers import ELAPSED_MS, FINISHED_TURNS, PREFETCH, R
 
 #: A header has room for so many entries.
 MAX_ENTRIES = 30
-_BACKOFF = re.compile(r"([0-9a-f]{10}):(\d{1,3})\b")
+_BACKOFF = re.compile(r"([0-9a-f]{10}):(\d{1,5})\b")
 
 
 @dataclass(frozen=True)

@@ -150,8 +150,8 @@ class Slot:
         self._worker.shutdown.submit(passed_turn(assignment, self._worker.worker_id))
         if must_back_off := self._news.must_back_off(assignment):
             _log.info(
-                "this worker takes no turns for a while, because other workers have trained the "
-                "clients that failed here",
+                "this worker takes no turns for a while, because other workers finish a round "
+                "sooner without it, or have trained the clients that failed here",
                 extra={"kind": "backoff"},
             )
         if must_back_off or assignment.assignment_id in self._passed:

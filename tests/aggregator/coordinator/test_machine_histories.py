@@ -110,8 +110,10 @@ def test_a_restart_repeats_no_training(after_s):
 
 def test_a_new_client_may_take_as_much_longer_as_it_is_larger():
     durations = TurnDurations()
-    durations.add(ClientUpdate.model_construct(client="0", worker="w", examples=30), 2.0, False)
-    assert [durations.usual_s("1", examples) for examples in (0, 30, 240)] == [2.0, 2.0, 16.0]
+    update = ClientUpdate.model_construct(client="0", worker="w", examples=30, train_s=2.0)
+    durations.add(update, 2.5, {}, 0.0)
+    seconds = [durations.seconds("1", examples, []) for examples in (0, 30, 240)]
+    assert seconds == pytest.approx([2.5, 2.5, 16.5])
 
 
 def test_displays_count_only_the_workers_that_the_coordinator_hears():

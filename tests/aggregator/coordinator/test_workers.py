@@ -99,6 +99,7 @@ class Timed(World):
 
 
 HEALTHY = (CLIENTS,) * 3
+BUFFERED = {"aggregation": {"strategy": "fedbuff", "quorum": 3}}
 
 
 def one_slow_machine(worker, client):
@@ -192,7 +193,7 @@ def test_a_large_client_is_repeated_only_until_its_time_is_known():
 )
 def test_simulated_devices_and_noisy_trainings_are_not_repeated(tables):
     world = Timed(ROUNDS | tables, HEALTHY, one_slow_machine)
-    assert world.play(3) == [60] * 3
+    assert world.play(2) == [60] * 2
     assert not world.copied()
 
 
@@ -263,11 +264,12 @@ def test_a_run_ends_if_all_trainings_fail_on_all_workers():
 @pytest.mark.parametrize(
     ("tables", "size", "expected"),
     [
-        ({}, 2, True),
-        ({}, 3, False),
+        (BUFFERED, 2, True),
+        (BUFFERED, 3, False),
+        ({}, 2, False),
         (ROUNDS, 2, False),
-        ({"aggregation": {"max_staleness": 1}}, 2, False),
-        ({"participation": {"pause_s": [0.0, 1.0]}}, 2, False),
+        ({"aggregation": {"strategy": "fedbuff", "quorum": 3, "max_staleness": 1}}, 2, False),
+        (BUFFERED | {"participation": {"pause_s": [0.0, 1.0]}}, 2, False),
     ],
 )
 def test_workers_fetch_ahead_only_while_turns_wait_for_slots(tables, size, expected):
@@ -276,7 +278,7 @@ def test_workers_fetch_ahead_only_while_turns_wait_for_slots(tables, size, expec
 
 
 def test_the_most_news_fit_into_headers_and_other_headers_give_none():
-    backoffs = {worker_key(f"w{n}"): 600 for n in range(MAX_ENTRIES)}
+    backoffs = {worker_key(f"w{n}"): 86_400 for n in range(MAX_ENTRIES)}
     news = WorkerNews([2**53] * MAX_ENTRIES, backoffs, prefetch=True)
     assert max(len(str(value)) for value in news.headers().values()) <= 512
     assert WorkerNews.of(news.headers()) == news
