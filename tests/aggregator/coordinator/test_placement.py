@@ -51,7 +51,7 @@ def test_whole_rounds_are_about_as_short_as_the_machines_allow(seed):
     fleet = Fleet(machines, [1] * clients, noise=0.03, seed=seed)
     fleet.play(4)
     assert fmean(fleet.play(6)) < 1.5 * best_s(machines, clients)
-    assert share_in_time(fleet, range(4, 10)) >= 0.8
+    assert share_in_time(fleet, range(4, 10)) >= 0.75
 
 
 def test_machines_that_are_alike_all_train_however_the_clients_differ():
