@@ -33,6 +33,8 @@ class Disk:
     is_simulation: bool = False
     #: Whether the run folder must fit into the broker's log.
     is_replicated: bool = False
+    #: The ledger's folder of weights; None if no ledger records the updates.
+    weights_folder: Path | None = None
 
     def needed_bytes(self, clients: int, model_bytes: int) -> int:
         """Returns how large the run folder may become with this many clients."""

@@ -11,11 +11,13 @@ import ctypes
 import logging
 import mmap
 import os
+import secrets
 import tempfile
 import weakref
 from collections.abc import Iterable
+from contextlib import ExitStack, suppress
 from pathlib import Path
-from typing import IO
+from typing import IO, NamedTuple
 
 import numpy as np
 
@@ -30,6 +32,8 @@ _log = logging.getLogger(__name__)
 LARGE_BYTES = 4 * MIB
 #: A file's parts are given back whenever this many of its bytes have been read.
 _HELD_BYTES = MIB
+#: How the name of a spilled file ends. Such a name may be deleted at any time.
+SPILLED = ".spilled.tmp"
 
 # Before Python 3.13, the module mmap keeps each file open, and a process may open only few files.
 _libc = ctypes.CDLL(None, use_errno=True)
@@ -41,10 +45,17 @@ _libc.madvise.argtypes = (*_RANGE, ctypes.c_int)
 _FAILED = ctypes.c_void_p(-1).value
 
 
+class MappedFile(NamedTuple):
+    """The name that a file had when it was mapped, and its bytes."""
+
+    path: Path
+    body: memoryview
+
+
 class _Mapping:
     """The bytes of a file, for NumPy."""
 
-    def __init__(self, file: IO[bytes]) -> None:
+    def __init__(self, file: IO[bytes], path: Path | None) -> None:
         """Raises: OSError if the file system cannot map files."""
         size = os.fstat(file.fileno()).st_size
         address = _libc.mmap(None, size, mmap.PROT_READ, mmap.MAP_SHARED, file.fileno(), 0)
@@ -53,6 +64,9 @@ class _Mapping:
         weakref.finalize(self, _libc.munmap, address, size).atexit = False
         self._range = address, size
         self._held = 0
+        self.path = path
+        #: The ``_layout`` of the file's tensors.
+        self.layout: object = None
         self.__array_interface__ = {
             "version": 3,
             "data": (address, True),
@@ -73,23 +87,42 @@ def is_large(tensors: Tensors) -> bool:
     return sum([array.nbytes for array in tensors.values()]) >= LARGE_BYTES
 
 
-def map_tensors(file: IO[bytes]) -> Tensors:
+def map_tensors(file: IO[bytes], path: Path | None) -> Tensors:
     """Returns the tensors of a file that ``codec.packed`` has made. The file may then be closed,
     but must never change. Raises: OSError.
     """
-    return unpack(np.asarray(_Mapping(file)).data)[1] or {}
+    mapping = _Mapping(file, path)
+    tensors = unpack(np.asarray(mapping).data)[1] or {}
+    mapping.layout = _layout(tensors)
+    return tensors
 
 
-def spill_to_disk(tensors: Tensors, folder: Path | None) -> Tensors:
-    """Returns copies. Large ones are in a file without a name, which not even a crash leaves
-    behind. folder: on whose disk the file is; None for copies in memory.
+def file_of(tensors: Tensors) -> MappedFile | None:
+    """Returns the file that has exactly these tensors under these names, if it had a name."""
+    mapping = next(map(_mapping_of, tensors.values()), None)
+    if mapping is None or mapping.path is None or mapping.layout != _layout(tensors):
+        return None
+    return MappedFile(mapping.path, np.asarray(mapping).data)
+
+
+def spill_to_disk(tensors: Tensors, folder: Path | None, is_named: bool = False) -> Tensors:
+    """Returns copies. Large ones are in a file in this folder, unless the folder is None.
+
+    is_named: whether the file has a name as long as its tensors live, so that the ledger can take
+    it over. A crash leaves such a file behind.
     """
     if folder is not None and is_large(tensors):
         try:
-            with tempfile.TemporaryFile(dir=folder) as file:
-                file.writelines(iter_pack({}, tensors))
-                file.flush()
-                return map_tensors(file)
+            with ExitStack() as cleanup:
+                path = folder / f"{secrets.token_hex(8)}{SPILLED}" if is_named else None
+                if path is not None:
+                    cleanup.callback(_delete, path)
+                with path.open("x+b") if path else tempfile.TemporaryFile(dir=folder) as file:
+                    file.writelines(iter_pack({}, tensors))
+                    file.flush()
+                    mapped = map_tensors(file, path)
+                weakref.finalize(_mapping_of(next(iter(mapped.values()))), cleanup.pop_all().close)
+                return mapped
         except OSError as error:
             size = human_bytes(sum(array.nbytes for array in tensors.values()))
             _log.warning(
@@ -119,3 +152,13 @@ def _mapping_of(array: Array) -> _Mapping | None:
     while isinstance(owner, np.ndarray | memoryview):
         owner = owner.obj if isinstance(owner, memoryview) else owner.base
     return owner if isinstance(owner, _Mapping) else None
+
+
+def _layout(tensors: Tensors) -> object:
+    """Returns the address, shape, strides and dtype of each tensor."""
+    return {key: array.__array_interface__ for key, array in tensors.items()}
+
+
+def _delete(path: Path) -> None:
+    with suppress(OSError):
+        path.unlink()

@@ -24,7 +24,7 @@ from fluffle.aggregator.ledger.provenance import stages_of, write_provenance
 from fluffle.aggregator.ledger.rollback import first_weights
 from fluffle.aggregator.ledger.rollback_versions import max_older_versions
 from fluffle.aggregator.ledger.view import read_run_meta
-from fluffle.aggregator.ledger.weights_store import StaleLeader
+from fluffle.aggregator.ledger.weights_store import WEIGHTS, StaleLeader
 from fluffle.aggregator.ledger.writer import Ledger
 from fluffle.aggregator.observers.base import Observer
 from fluffle.aggregator.observers.presence import Presence
@@ -407,6 +407,7 @@ class AggregatorService:
             other_models(self.experiment, max_older_versions(self.experiment)),
             is_simulation=self._run.clock == "virtual",
             is_replicated=self._replica is not None,
+            weights_folder=self.folder / WEIGHTS,
         )
 
     def _selector(self) -> Selector:

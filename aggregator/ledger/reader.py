@@ -312,14 +312,18 @@ class LedgerReader:
             if site in self.experiment.residents and not self.query(later, version, version, site)
         }
 
+    def cache_rows(self, beginning: str = "") -> dict[str, str]:
+        """Returns the files in which the strategy keeps arrays for each client, by their rows."""
+        chosen = "SELECT entry, file FROM cache WHERE entry GLOB ? ORDER BY entry"
+        return dict(self.query(chosen, f"{beginning}*"))
+
     def cache_files(self) -> list[str]:
-        """Returns the names of the files in which the strategy keeps arrays for each client."""
-        return [name for (name,) in self.query("SELECT file FROM cache ORDER BY entry")]
+        """Returns the files of all ``cache_rows``."""
+        return [*self.cache_rows().values()]
 
     def open_entry_files(self) -> list[str]:
         """Returns those of ``cache_files`` that belong to the saved open buffer."""
-        rows = self.query("SELECT file FROM cache WHERE entry GLOB ? ORDER BY entry", f"{OPEN}*")
-        return [name for (name,) in rows]
+        return [*self.cache_rows(OPEN).values()]
 
     def load(self) -> ResumeState:
         """Returns the state from which the run continues."""
@@ -343,9 +347,7 @@ class LedgerReader:
         ((checkpoint.version, file),) = rows
         checkpoint.state = self.store.read(file)
         on_disk = has_delta_cache(checkpoint.state)
-        checkpoint.state |= read_entries(
-            self.store, self.cache_files(), checkpoint.version, on_disk
-        )
+        checkpoint.state |= read_entries(self.store, self.cache_rows(), checkpoint.version, on_disk)
         if meta.get("buffer_file"):
             saved = self.store.read(meta["buffer_file"])
             is_whole = any(key.startswith("model/") for key in saved)  # see ``SaveBuffer.whole``

@@ -5,13 +5,14 @@ client. So a version writes only the entries whose arrays the strategy has repla
 strategy may also change them in place, so the hashes of its entries are compared. The version's
 transaction stores the names of the new files.
 
-The large deltas of balanced are only in their files (``mapped``). Those of a saved open buffer have
-a file each, too, because one file could not hold them all.
+A large delta of balanced is only in a file (``mapped``), which has a row of its own. The names in
+this file have no prefix. So the file to which an update was spilled on arrival serves first a saved
+open buffer and then the cache, and the update is written only once.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Mapping
 
 from fluffle.aggregator.ledger.weights_store import WeightsStore
 from fluffle.aggregator.mapped_tensors import is_large, is_mapped, release_pages
@@ -19,11 +20,13 @@ from fluffle.aggregator.strategies.base import State
 from fluffle.aggregator.strategies.methods.balanced.cache_entries import NEW
 from fluffle.aggregator.strategies.methods.balanced.strategy import has_delta_cache
 from fluffle.schemas import Tensors, UserError, tensors_sha256
-from fluffle.schemas.tensors import Array
+from fluffle.schemas.tensors import Array, model_groups
 
 PREFIX = "cache/"
-#: How the entries of the open buffer begin in the ledger. No other entry has a slash.
+#: How the rows of the open buffer begin in the ledger, and how those of large deltas end. No entry
+#: has a slash.
 OPEN = "new/"
+DELTA = "/delta"
 
 
 class CacheFiles:
@@ -40,7 +43,8 @@ class CacheFiles:
 
     def write_new(self, state: State, version: int, epoch: int) -> dict[str, str]:
         """Write the arrays of each client whose arrays have changed. Returns the new files by
-        entry. In ``state``, the files replace the large deltas of balanced.
+        row, and "" for a row that must go. In ``state``, the files replace the large deltas of
+        balanced.
 
         Raises: UserError if the disk is full.
         """
@@ -53,13 +57,17 @@ class CacheFiles:
             before = self._written[entry]
             is_replaced = any(before.get(key) is not tensors.get(key) for key in before | tensors)
             if is_replaced or hashes.get(entry) != self._hashes.get(entry):
-                kind = f"cache_{entry}".replace("/", "_")
-                files[entry] = self._store.write(kind, version, epoch, tensors)
-                release_pages(tensors.values())
-                if has_delta_cache(state) and is_large(tensors):
-                    entries[entry] = self._store.mapped(files[entry]) or tensors
-                    state |= entries[entry]
-                self._written[entry] = entries[entry]
+                prefix = _prefix(entry)
+                delta = _large_delta(tensors, prefix) if has_delta_cache(state) else {}
+                rest = {k: a for k, a in tensors.items() if k.removeprefix(prefix) not in delta}
+                for row, arrays in ((entry, rest), (entry + DELTA, delta)):
+                    kind = f"cache_{row}".replace("/", "_")
+                    files[row] = self._store.write(kind, version, epoch, arrays) if arrays else ""
+                    release_pages(arrays.values())
+                if delta and (mapped := self._store.mapped(files[entry + DELTA])):
+                    tensors |= {prefix + key: array for key, array in mapped.items()}
+                    state |= tensors
+                self._written[entry] = tensors
         return files
 
     def remember(self, state: State) -> None:
@@ -92,12 +100,14 @@ def has_own_file(key: str, array: Array) -> bool:
     return key.startswith(NEW) and is_mapped(array)
 
 
-def read_entries(store: WeightsStore, names: Iterable[str], version: int, on_disk: bool) -> State:
-    """Returns the clients' arrays from these files, read-only. on_disk: whether large ones stay in
-    their files.
+def read_entries(
+    store: WeightsStore, files: Mapping[str, str], version: int, on_disk: bool
+) -> State:
+    """Returns the clients' arrays from the files of these rows, read-only. on_disk: whether large
+    ones stay in their files.
     """
     state: State = {}
-    for name in names:
+    for row, name in files.items():
         try:
             arrays = store.read(name)
         except UserError as error:
@@ -108,10 +118,22 @@ def read_entries(store: WeightsStore, names: Iterable[str], version: int, on_dis
             ) from error
         if on_disk and is_large(arrays):
             arrays = store.mapped(name) or arrays
+        prefix = _prefix(row.removesuffix(DELTA)) if row.endswith(DELTA) else ""
         for key, array in arrays.items():
             array.flags.writeable = False
-            state[key] = array
+            state[prefix + key] = array
     return state
+
+
+def _prefix(entry: str) -> str:
+    """Returns how the names of an entry's arrays begin in the state."""
+    return f"{NEW}{entry.removeprefix(OPEN)}/" if entry.startswith(OPEN) else f"{PREFIX}{entry}/"
+
+
+def _large_delta(tensors: Tensors, prefix: str) -> Tensors:
+    if not is_large(tensors):
+        return {}
+    return model_groups({key.removeprefix(prefix): array for key, array in tensors.items()})
 
 
 def _entries(state: State) -> dict[str, Tensors]:

@@ -12,8 +12,9 @@ from functools import partial
 from pathlib import Path
 
 from fluffle.aggregator.ledger.disk import explain_write_errors, write_error
-from fluffle.aggregator.mapped_tensors import map_tensors
+from fluffle.aggregator.mapped_tensors import SPILLED, MappedFile, file_of, map_tensors
 from fluffle.base.durable_files import sync, sync_folder
+from fluffle.base.hard_links import link
 from fluffle.base.private_folders import PRIVATE
 from fluffle.base.sizes import MIB
 from fluffle.schemas import Tensors, UserError
@@ -44,6 +45,7 @@ class WeightsStore:
 
     def write(self, kind: str, version: int, epoch: int, tensors: Tensors) -> str:
         """Write weights to a new file that survives a loss of power. Returns the file's name.
+        If a file has these weights already, it only gets this name as well.
 
         Raises: UserError if the disk is full; StaleLeader if a later leader has deleted the
         file.
@@ -54,19 +56,25 @@ class WeightsStore:
             with explain_write_errors(self.folder):
                 self.folder.mkdir(PRIVATE)
                 sync_folder(self.folder.parent)
-        pieces = [*iter_pack({"kind": kind, "version": version}, tensors)]  # views, not copies
+        source = file_of(tensors)
+        head = {"kind": kind, "version": version}
+        pieces = [source.body] if source else [*iter_pack(head, tensors)]  # views, not copies
         name = f"{kind}-v{version:06d}-e{epoch}-"
         temporary = self.folder / f"{name}new.tmp"
         try:
+            temporary.unlink(missing_ok=True)  # a leftover may be a link to a file that is in use
+            is_linked = source is not None and link(source.path, temporary)
             # Hash a large model in another thread, because hashing takes at least as long as
             # writing.
-            with ThreadPoolExecutor(1) as beside, temporary.open("wb") as file:
-                digest = start_hashing(beside, partial(_sha256, pieces), sum(map(len, pieces)))
-                file.writelines(pieces)
+            mode = "r+b" if is_linked else "wb"
+            with ThreadPoolExecutor(1) as beside, temporary.open(mode) as file:
+                hashing = partial(_hash_for_name, pieces, source)
+                digest = start_hashing(beside, hashing, sum(map(len, pieces)))
+                file.writelines(() if is_linked else pieces)
                 if self._durable:
                     file.flush()
                     sync(file.fileno())
-            name += digest()[:16] + SUFFIX
+            name += digest() + SUFFIX
             temporary.rename(self.folder / name)
             if self._durable:
                 sync_folder(self.folder)
@@ -100,7 +108,7 @@ class WeightsStore:
         """
         try:
             with (self.folder / name).open("rb") as file:
-                return map_tensors(file)
+                return map_tensors(file, self.folder / name)
         except OSError:
             return None
 
@@ -114,7 +122,8 @@ class WeightsStore:
         return name.removesuffix(SUFFIX).endswith(hashlib.sha256(body).hexdigest()[:16])
 
     def keep(self, names: set[str], epoch: int) -> None:
-        """Delete all files of this epoch and earlier epochs, except the files in ``names``.
+        """Delete all files of this epoch and earlier epochs, except the files in ``names``, and the
+        spilled files that a crash has left behind.
 
         Files of later epochs stay. Files of later epochs exist if another leader took over while
         this process was suspended. The new leader may have just written a file that no row of the
@@ -124,7 +133,8 @@ class WeightsStore:
             paths = [*self.folder.iterdir()]
         for path in paths:
             its = _EPOCH.search(path.name)
-            if path.name not in names and its is not None and int(its[1]) <= epoch:
+            is_earlier = its is not None and int(its[1]) <= epoch
+            if (is_earlier and path.name not in names) or path.name.endswith(SPILLED):
                 self.discard(path.name)
 
     def discard(self, name: str) -> None:
@@ -146,8 +156,10 @@ def start_hashing(beside: Executor, hashing: Callable[[], str], size: int) -> Ca
     return beside.submit(hashing).result if size > _LARGE else hashing
 
 
-def _sha256(pieces: Iterable[Buffer]) -> str:
+def _hash_for_name(pieces: Iterable[Buffer], source: MappedFile | None) -> str:
+    if source is not None and source.path.suffix == SUFFIX:
+        return source.path.stem[-16:]
     digest = hashlib.sha256()
     for piece in pieces:
         digest.update(piece)
-    return digest.hexdigest()
+    return digest.hexdigest()[:16]

@@ -503,7 +503,9 @@ class Ledger(RunEntry):
         return needed_files(self, keep, self.keeps_updates) | older
 
     def _add_entries(self, files: Mapping[str, str]) -> None:
-        self._db.executemany("INSERT OR REPLACE INTO cache VALUES (?, ?)", files.items())
+        self._db.executemany("DELETE FROM cache WHERE entry = ?", [(row,) for row in files])
+        written = [(row, file) for row, file in files.items() if file]
+        self._db.executemany("INSERT INTO cache VALUES (?, ?)", written)
 
     def _forget_deleted_entries(self) -> None:
         stored = self.query("SELECT entry FROM cache")

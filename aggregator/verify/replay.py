@@ -32,7 +32,7 @@ from fluffle.aggregator.ledger.experiment_and_environment import numeric_platfor
 from fluffle.aggregator.ledger.facts.epsilon import noise_of
 from fluffle.aggregator.ledger.provenance import CODE, changed_file, stages_of
 from fluffle.aggregator.ledger.reader import LedgerReader
-from fluffle.aggregator.ledger.strategy_cache import read_entries
+from fluffle.aggregator.ledger.strategy_cache import OPEN, read_entries
 from fluffle.aggregator.ledger.update_archive import ArchiveLocation, read_archived_update
 from fluffle.aggregator.mapped_tensors import release_pages
 from fluffle.aggregator.strategies.base import (
@@ -179,7 +179,7 @@ def _replay(
         state = _accept_updates(strategy, state, updates, experiment)
         sums = {k: a for k, a in state.items() if k.startswith("buffer/")}
         saved = {k: a for k, a in ledger.store.read(buffer_file).items() if k.startswith("buffer/")}
-        saved |= read_entries(ledger.store, ledger.open_entry_files(), done.versions, on_disk=True)
+        saved |= read_entries(ledger.store, ledger.cache_rows(OPEN), done.versions, on_disk=True)
         same = _hashes(sums) == _hashes(saved)
         if not same and not (done.elsewhere and _distance(sums, saved) <= TOLERANCE):
             raise ReplayMismatch(

@@ -49,7 +49,7 @@ def measure(strategy: str, sites: int, mb: int, versions: int) -> str:
         seconds = (watch.now_s - began_s) / made
         cpu_s = (watch.cpu_s()["aggregator"] - cpu_s) / made
         peak = _peak_mb(fed)
-        remembered = len(fed.ask("SELECT entry FROM cache WHERE entry NOT LIKE 'new/%'"))
+        remembered = len(fed.ask("SELECT entry FROM cache WHERE entry NOT LIKE '%/%'"))
         fed.kill("aggregator", signal.SIGTERM)
         fed.members["aggregator"].wait()
         fed.lead(experiment)

@@ -242,8 +242,61 @@ def test_no_file_stays_open_and_no_deleted_file_takes_space(tmp_path, all_on_dis
     for site in 3 * run.experiment.residents:
         run.train(site)
     assert psutil.Process().num_fds() <= descriptors
-    assert {*mapped_files(tmp_path)} == {str(path) for path in tmp_path.glob("weights/cache_*")}
+    assert {*mapped_files(tmp_path)} == {str(path) for path in tmp_path.glob("weights/*_delta-*")}
     run.die()
+
+
+@linux
+@pytest.mark.parametrize("is_saved", [False, True])
+def test_an_update_is_written_once(tmp_path, is_saved):
+    size, sites = 5 * MB, 4
+    run = sites_with(tmp_path, sites, wide(size), keep_updates=False)
+    before = psutil.Process().io_counters().write_chars
+    for site in run.experiment.residents:
+        run.train(site)
+        if is_saved:
+            run.service.pause()
+    written = psutil.Process().io_counters().write_chars - before
+    assert run.coordinator.version == 1
+    version = next(tmp_path.glob("weights/model-v000001-*")).stat().st_size
+    assert written < version + (sites + 0.5) * size
+    run.die()
+
+
+@pytest.mark.parametrize("mishap", ["deleted", "left behind"])
+def test_the_name_of_a_spilled_update_does_not_matter(tmp_path, all_on_disk, mishap):
+    run = sites_with(tmp_path, 2)
+    run.train("site-0")
+    run.coordinator.buffer.sum_up()
+    (spilled,) = tmp_path.glob(f"weights/*{mapped_tensors.SPILLED}")
+    if mishap == "deleted":  # as by an earlier leader; the same happens without hard links
+        spilled.unlink()
+    else:
+        shutil.copy(spilled, spilled.with_name(f"crash{mapped_tensors.SPILLED}"))
+    run.train("site-1")
+    assert not [*tmp_path.glob("weights/*.tmp")]
+    run.die()
+    with open_ledger(tmp_path) as ledger:
+        assert ledger.latest_version() == 1
+        assert not [*sums_are_there(ledger, run.experiment)]
+
+
+def test_a_delta_keeps_its_place_whichever_file_has_it(tmp_path, monkeypatch):
+    """The limit changes at each restart, so one entry is in one file, and then in two."""
+
+    def hashes(folder, limits):
+        for number, limit in enumerate(limits):
+            monkeypatch.setattr(mapped_tensors, "LARGE_BYTES", limit)
+            run = sites_with(folder, 3, quorum=2)
+            # A delta that is too long leaves the earlier one in its entry, beside new facts.
+            run.train(f"site-{number % 3}", 10 if number in (3, 4) else 1)
+            run.train(f"site-{(number + 1) % 3}")
+            run.die()
+        with open_ledger(folder) as ledger:
+            assert replay(ledger).problem is None
+            return ledger.hashes()
+
+    assert hashes(tmp_path / "both", [GB, 1, GB, 1, GB, 1]) == hashes(tmp_path / "one", [GB] * 6)
 
 
 def test_tensors_outlive_their_file(tmp_path, all_on_disk):

@@ -37,6 +37,8 @@ pytestmark = [
 
 #: Torn folders for each moment, beside the one that has nothing but what was synced.
 TORN = 2
+#: The aggregator treats updates as it treats those of a large model, whose trace would be too long.
+ALL_ARE_LARGE = "import fluffle.aggregator.mapped_tensors as m; m.LARGE_BYTES = 1"
 
 
 @dataclass(frozen=True)
@@ -47,18 +49,24 @@ class Recording:
     events: list[Event]
 
 
-@pytest.fixture(scope="module")
-def recording(rabbitmq: Node, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Recording]:
+@pytest.fixture(scope="module", params=["small", pytest.param("large", marks=pytest.mark.nightly)])
+def recording(
+    request: pytest.FixtureRequest, rabbitmq: Node, tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[Recording]:
     folder = tmp_path_factory.mktemp("recorded")
     (folder / "experiment.toml").write_text(EXPERIMENT)
-    where = ["--broker", rabbitmq.url, "--federation", "power"]
+    where = ["--broker", rabbitmq.url, "--federation", request.param]
     lead = ["aggregator", str(folder / "experiment.toml"), *where, "--out", str(folder / "out")]
-    aggregator = Started(lead, folder / "lead.log", under=(*COMMAND, str(folder / "trace")))
+    under = (*COMMAND, str(folder / "trace"))
+    if request.param == "large":
+        (folder / "sitecustomize.py").write_text(ALL_ARE_LARGE)
+        under = ("env", f"PYTHONPATH={folder}", *under)
+    aggregator = Started(lead, folder / "lead.log", under=under)
     worker = Started(["worker", *where, "--slots", "2"], folder / "worker.log")
     try:
         assert aggregator.wait() == 0, aggregator.output
         assert worker.wait() == 0, worker.output
-        done = events(folder / "trace", folder / "out", Topology("power").global_model)
+        done = events(folder / "trace", folder / "out", Topology(request.param).global_model)
         yield Recording(folder / "out", done)
     finally:
         for one in (aggregator, worker):
@@ -175,7 +183,7 @@ def test_a_real_aggregator_goes_on_from_what_was_left(
     out = put(disk.left(random.Random(version)), tmp_path / "out")
     (tmp_path / "experiment.toml").write_text(EXPERIMENT)
     # When an aggregator is started on it again
-    where = ("--broker", rabbitmq.url, "--federation", f"power-{version}")
+    where = ("--broker", rabbitmq.url, "--federation", f"{recording.root.parent.name}-{version}")
     aggregator = start("aggregator", tmp_path / "experiment.toml", *where, "--out", out)
     start("worker", *where, "--slots", 2)
     # Then it resumes, and the run is whole

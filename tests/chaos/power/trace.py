@@ -14,10 +14,11 @@ from pathlib import Path
 import pika.frame
 from pika.spec import Basic
 
+_OF_FILES = "openat,close,write,pwrite64,ftruncate,fsync,fdatasync,rename,link,linkat,unlink,mkdir"
 #: What strace is asked for.
 COMMAND = (
     *("strace", "-f", "-xx", "-s", "4000000", "-e"),
-    "trace=openat,close,write,pwrite64,ftruncate,fsync,fdatasync,rename,unlink,mkdir,sendto,recvfrom",
+    f"trace={_OF_FILES},sendto,recvfrom",
     "-o",
 )
 _CALL = re.compile(r"(\d+) +(\w+)\((.*)\) += (-?\d+)")
@@ -241,6 +242,14 @@ class _Reader:
         if path is not None and to is not None:
             self._names[to] = self._names.pop(path)
             yield Renamed(path, to)
+
+    def _link(self, arguments: str, result: int) -> Iterator[Event]:
+        path, to = self._path(arguments), self._path(arguments, 1)
+        if path is not None and to is not None:
+            self._names[to] = self._names[path]
+            yield Made(to, self._names[to])
+
+    _linkat = _link
 
     def _unlink(self, arguments: str, result: int) -> Iterator[Event]:
         path = self._path(arguments)

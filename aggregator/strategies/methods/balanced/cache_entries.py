@@ -13,10 +13,10 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import astuple, dataclass, field
-from pathlib import Path
 
 import numpy as np
 
+from fluffle.aggregator.disk_space import Disk
 from fluffle.aggregator.mapped_tensors import release_pages, spill_to_disk
 from fluffle.aggregator.strategies.arithmetic.state_operations import entry_of, is_exact
 from fluffle.aggregator.strategies.arithmetic.summation import Sum, blocks, cast_like
@@ -101,11 +101,9 @@ def with_entries(state: State, changed: dict[str, LastDelta]) -> State:
     return arrays
 
 
-def add_new(
-    state: State, update: ClientUpdate, staleness: int, folder: Path | None = None
-) -> State:
+def add_new(state: State, update: ClientUpdate, staleness: int, disk: Disk | None = None) -> State:
     """Add an update to the open buffer. Integers and booleans come from the newest update.
-    folder: as for ``spill_to_disk``.
+    disk: where a large update is kept.
     """
     prefix = f"{NEW}{entry_of(update.client)}/"
     updates = 1.0 + (float(state[prefix + _FACTS][-1]) if prefix + _FACTS in state else 0.0)
@@ -114,7 +112,11 @@ def add_new(
         if updates > 1 and not is_exact(key, array):
             tensors[key] = _mean_with(state[prefix + key], array, updates)
     # A view would keep the whole message in memory.
-    state |= {prefix + key: array for key, array in spill_to_disk(tensors, folder).items()}
+    if disk and disk.weights_folder:
+        tensors = spill_to_disk(tensors, disk.weights_folder, is_named=True)
+    else:
+        tensors = spill_to_disk(tensors, disk.folder if disk else None)
+    state |= {prefix + key: array for key, array in tensors.items()}
     state[prefix + _FACTS] = np.array([update.examples, staleness, updates], np.float64)
     return state
 

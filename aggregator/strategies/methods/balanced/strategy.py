@@ -75,7 +75,7 @@ class Balanced(Plain, Summing):
         if not has_delta_cache(state):
             return add_to_sum(state, updates, self.by_examples)
         for update, staleness in updates:
-            state = add_new(state, update, staleness, self.disk.folder if self.disk else None)
+            state = add_new(state, update, staleness, self.disk)
         return state
 
     def step(self, state: State) -> State:
