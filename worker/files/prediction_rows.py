@@ -76,7 +76,7 @@ def inputs_of(
     else:
         found = _open_typed_table(table, wanted, form)
         rows = found.rows
-        found.rows = np.setdiff1d(rows, rows_of_empty_cells(found.sheet, len(rows)))
+        found.rows = rows[~np.isin(rows, rows_of_empty_cells(found.sheet, len(rows)))]
     if not decimal:
         _adopt_decimal_mark(found, usual)
     encoded: Encoded | None

@@ -183,3 +183,21 @@ def test_numbers_of_classes_that_depend_on_another_file_are_named(tmp_path: Path
     train = read(tmp_path / "train.csv")
     assert "like=train" in read(tmp_path / "test.csv").doubts[0]
     assert not read(tmp_path / "test.csv", like=train).doubts
+
+
+@pytest.mark.parametrize("mark", ".,")
+@pytest.mark.parametrize("seed", range(3))
+def test_codes_for_missing_numbers_are_found_among_any_numbers(
+    seed: int, mark: str, tmp_path: Path
+) -> None:
+    """Cells such as 1,234 are read with the mark that the others show."""
+    rng = np.random.default_rng(seed)
+    doses = [f"{dose:.{rng.integers(6)}f}" for dose in rng.uniform(10, 90, 60)]
+    codes = ["-9", "-9.0", "-9.0000", "-9e0", "999", "9.99e2", "NA", ""]
+    neighbours = ["-9.00001", "9", "0.999", "999.01", "-0.009"]
+    cells = [*rng.permutation([*doses, *codes, *neighbours])]
+    rows = [f"{cell.replace('.', mark)};{row % 2}" for row, cell in enumerate(cells)]
+    (tmp_path / "doses.csv").write_text("\n".join(["dose;ill", *rows]))
+    data = fl.read_csv(tmp_path / "doses.csv", target="ill", missing=[-9, 999], fill=50.5)
+    expected = [50.5 if cell in codes else float(cell) for cell in cells]
+    np.testing.assert_array_equal(data.x[:, 0], np.float32(expected))

@@ -44,6 +44,7 @@ _POINT = re.compile(
 #: The largest number of characters in a number.
 _LONGEST = 400
 _SWAPPED = str.maketrans(".,", ",.")
+_SHAPE = str.maketrans("23456789", "11111111")
 #: Replaces full-width characters, non-breaking blanks and typographic minus signs.
 _TYPED = {code: code - 0xFEE0 for code in range(0xFF01, 0xFF5F)} | {
     **dict.fromkeys(map(ord, "\u00a0\u2007\u2009\u202f\u3000"), " "),
@@ -149,6 +150,12 @@ def is_gap(cell: str, named: Sequence[str], among_numbers: bool, mark: str | Non
     return is_missing(word) or (value is not None and value in (_value(one, ".") for one in named))
 
 
+def gap_numbers(named: Sequence[str]) -> list[float]:
+    """Returns the numbers that these cells can mean, with either decimal mark."""
+    values = (_value(category(one), mark) for one in named for mark in ".,")
+    return [*{value for value in values if value is not None}]
+
+
 def _value(cell: str, mark: str | None) -> float | None:
     """Returns None unless the cell is certainly one number."""
     read = parse_number(cell)
@@ -229,7 +236,8 @@ def decimal_marks(cells: Iterable[str]) -> set[str]:
     """Returns the decimal marks that these cells certainly use. Cells such as ``1.234``, which
     can be read with either mark, do not count.
     """
-    numbers = filter(None, map(parse_number, cells))
+    # Only a cell's shape matters, and a million numbers have few shapes.
+    numbers = filter(None, map(parse_number, {cell.translate(_SHAPE) for cell in cells}))
     return {read.marks for read in numbers if len(read.marks) == 1}
 
 

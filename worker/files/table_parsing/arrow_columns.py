@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any
 
@@ -16,6 +17,9 @@ from fluffle.worker.type_aliases import ArrowColumn
 
 #: Text such as 1.234 or 1,234: a number with three decimals, or a number above a thousand.
 THOUSAND = r"^\s*[-+]?[1-9][0-9]{0,2}[.,][0-9]{3}\s*$"
+#: A number as programs write it, and one whose mark cannot separate thousands.
+_PLAIN = r"^-?(0|[1-9][0-9]{0,11})([.,][0-9]{1,30})?([eE][-+]?[0-9]{1,2})?$"
+_DECIMAL = r"[.,]([0-9]{1,2}|[0-9]{4,})$"
 
 
 def is_text(column: ArrowColumn) -> bool:
@@ -32,6 +36,27 @@ def is_numeric(column: ArrowColumn) -> bool:
 def regex_mask(column: ArrowColumn, pattern: str) -> NDArray[np.bool_]:
     """Returns, for each cell of a text column, whether it matches this regular expression."""
     return np.asarray(compute.match_substring_regex(column.fill_null(""), pattern))
+
+
+def may_have_thousands(column: ArrowColumn) -> bool:
+    """Returns whether a text such as 1,234 may be above a thousand. It is not if all are plain
+    numbers, and one such as 1,23 shows the decimal mark.
+    """
+    if not regex_mask(column, THOUSAND).any():
+        return False
+    return not (regex_mask(column, _PLAIN).all() and regex_mask(column, _DECIMAL).any())
+
+
+def other_numbers_mask(column: ArrowColumn, numbers: Sequence[float]) -> NDArray[np.bool_]:
+    """Returns which texts are plain numbers, and far from these with either decimal mark."""
+    is_plain = regex_mask(column, _PLAIN).copy()
+    if numbers:
+        plain = compute.replace_substring(column.filter(pa.array(is_plain)), ",", ".")
+        values = plain.cast(pa.float64()).to_numpy()
+        # A mark that separates thousands makes a number 1,000 times as large.
+        near = [np.isclose(values, one / factor, atol=0) for one in numbers for factor in (1, 1000)]
+        is_plain[is_plain] = ~np.any(near, axis=0)
+    return is_plain
 
 
 def has_codes(column: ArrowColumn) -> bool:

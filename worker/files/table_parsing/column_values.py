@@ -107,10 +107,14 @@ class ColumnReader:
         if not arrow_columns.is_text(column):
             masks = [arrow_columns.equal_to(column, cell) for cell in ("", *named)]
             return np.asarray(np.any(masks, axis=0))
-        words, rows = arrow_columns.factorise(column.fill_null(""))
-        mark = self._table.wanted.decimal or self._sheet.mark
-        are_gaps = [cell_parsing.is_gap(word, named, has_numbers, mark) for word in words]
-        return np.take(are_gaps, rows)
+        # Most cells are ordinary numbers, and need no closer look.
+        gaps = ~arrow_columns.other_numbers_mask(column, cell_parsing.gap_numbers(named))
+        if gaps.any():
+            words, rows = arrow_columns.factorise(column.filter(pa.array(gaps)).fill_null(""))
+            mark = self._table.wanted.decimal or self._sheet.mark
+            are_gaps = [cell_parsing.is_gap(word, named, has_numbers, mark) for word in words]
+            gaps[gaps] = np.take(are_gaps, rows)
+        return gaps
 
     def variety(self) -> int:
         """Returns the number of different cells; 0 for lists, which cannot be compared."""
@@ -209,7 +213,7 @@ class ColumnReader:
             return bool(compute.any(compute.match_substring(column, mark)).as_py())
 
         mark = self._table.wanted.decimal or self._sheet.mark
-        if mark is None and arrow_columns.regex_mask(column, arrow_columns.THOUSAND).any():
+        if mark is None and arrow_columns.may_have_thousands(column):
             return None
         if mark != "." and has(","):
             if has("."):
