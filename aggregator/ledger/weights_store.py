@@ -62,7 +62,8 @@ class WeightsStore:
         name = f"{kind}-v{version:06d}-e{epoch}-"
         temporary = self.folder / f"{name}new.tmp"
         try:
-            temporary.unlink(missing_ok=True)  # a leftover may be a link to a file that is in use
+            if temporary.exists():  # a leftover may be a link to a file that is in use
+                temporary.unlink()
             is_linked = source is not None and link(source.path, temporary)
             # Hash a large model in another thread, because hashing takes at least as long as
             # writing.
@@ -122,8 +123,7 @@ class WeightsStore:
         return name.removesuffix(SUFFIX).endswith(hashlib.sha256(body).hexdigest()[:16])
 
     def keep(self, names: set[str], epoch: int) -> None:
-        """Delete all files of this epoch and earlier epochs, except the files in ``names``, and the
-        spilled files that a crash has left behind.
+        """Delete all files of this epoch and earlier epochs, except the files in ``names``.
 
         Files of later epochs stay. Files of later epochs exist if another leader took over while
         this process was suspended. The new leader may have just written a file that no row of the
@@ -133,9 +133,13 @@ class WeightsStore:
             paths = [*self.folder.iterdir()]
         for path in paths:
             its = _EPOCH.search(path.name)
-            is_earlier = its is not None and int(its[1]) <= epoch
-            if (is_earlier and path.name not in names) or path.name.endswith(SPILLED):
+            if path.name not in names and its is not None and int(its[1]) <= epoch:
                 self.discard(path.name)
+
+    def discard_spilled(self) -> None:
+        """Delete the spilled updates that a crash has left behind."""
+        for path in self.folder.glob(f"*{SPILLED}"):
+            self.discard(path.name)
 
     def discard(self, name: str) -> None:
         """Delete a file that the ledger does not name. Raises: UserError if the file cannot be

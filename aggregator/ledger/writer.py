@@ -106,6 +106,7 @@ class Ledger(RunEntry):
     def lead(self, newer_than: int | None = None, epoch_above: int = 0) -> None:
         """Begin a new epoch, as in ``RunEntry``. After this call, the ledger can record changes."""
         super().lead(newer_than, epoch_above)
+        self.store.discard_spilled()
         self._has_rejected = None
         experiment = self.experiment
         self._every_updates = experiment.evaluation.every_updates

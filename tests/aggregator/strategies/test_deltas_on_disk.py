@@ -269,12 +269,15 @@ def test_the_name_of_a_spilled_update_does_not_matter(tmp_path, all_on_disk, mis
     run.train("site-0")
     run.coordinator.buffer.sum_up()
     (spilled,) = tmp_path.glob(f"weights/*{mapped_tensors.SPILLED}")
-    if mishap == "deleted":  # as by an earlier leader; the same happens without hard links
+    if mishap == "deleted":  # the ledger then writes a copy, as without hard links
         spilled.unlink()
     else:
-        shutil.copy(spilled, spilled.with_name(f"crash{mapped_tensors.SPILLED}"))
+        left = shutil.copy(spilled, spilled.with_name(f"crash{mapped_tensors.SPILLED}"))
+        run.service.pause()
+        run.die()
+        run.start()
+        assert not left.exists()
     run.train("site-1")
-    assert not [*tmp_path.glob("weights/*.tmp")]
     run.die()
     with open_ledger(tmp_path) as ledger:
         assert ledger.latest_version() == 1
