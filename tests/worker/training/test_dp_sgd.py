@@ -23,7 +23,7 @@ from fluffle.worker.engines.dry_run import check
 from fluffle.worker.engines.registry import make_trainer, make_tried_trainer
 from fluffle.worker.tasks.registry import load_task
 from fluffle.worker.training.dp_sgd.noise import noise_of_steps
-from fluffle.worker.training.dp_sgd.patients import privacy_unit
+from fluffle.worker.training.dp_sgd.patients import Patients, privacy_unit
 from fluffle.worker.training.interface import Job
 from fluffle.worker.training.local_baseline import plan_alone
 from tests.worker.private_tasks import CLIP, experiment_of, flat, summed, trainer_of
@@ -328,6 +328,24 @@ def test_a_fault_that_begins_later_fails_the_training(engine: str) -> None:
     set_switch(1.0)
     with pytest.raises(Exception, match="out of bounds"):
         summed(trainer)
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_micro_batches_have_each_drawn_patient_once_and_whole(seed: int) -> None:
+    rng = np.random.default_rng(seed)
+    numbers = (2**31 - 1 - rng.integers(rng.choice([3, 30, 300]), size=100)).astype(np.int32)
+    rows = rng.permutation(100)[: rng.integers(1, 100)].astype(np.int32)
+    size, rate = int(rng.choice([1, 5, 64])), float(rng.choice([0.1, 0.5, 1.0]))
+    everybody = [rows[numbers[rows] == one].tolist() for one in np.unique(numbers[rows])]
+    draws = np.random.default_rng(seed).random(len(everybody))
+
+    batches = [*Patients.of(rows, numbers).sample(rate, np.random.default_rng(seed), size)]
+
+    found = [part.tolist() for b in batches for part in np.split(b.rows, b.counts.cumsum()[:-1])]
+    drawn = [own for own, draw in zip(everybody, draws, strict=True) if draw < rate]
+    assert sorted(found) == sorted(drawn)
+    assert [row for b in batches for row in b.first_rows] == [own[0] for own in found]
+    assert all(len(b.rows) <= size or len(b) == 1 for b in batches)
 
 
 def test_noise_that_is_drawn_ahead_is_the_same() -> None:

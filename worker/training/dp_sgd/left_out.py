@@ -22,17 +22,17 @@ class LeftOut:
         self.cause = "their gradients are not finite"
         self._read = read
         self._found: set[int] = set()
-        self._unread: list[int] = []
+        self._unread: list[Indices] = []
         self._norms: list[Tensor] = []
 
-    def add_error(self, rows: Indices, error: Exception) -> None:
+    def add_error(self, first_row: int, error: Exception) -> None:
         """Note a patient whose examples have raised an error."""
-        self._found.add(rows[0])
+        self._found.add(first_row)
         self.cause = f"examples fail ({describe(error)})"
 
-    def add_norms(self, batch: list[Indices], norms: Tensor) -> None:
+    def add_norms(self, first_rows: Indices, norms: Tensor) -> None:
         """Note the norms of these patients' gradients."""
-        self._unread += [rows[0] for rows in batch]
+        self._unread.append(first_rows)
         self._norms.append(norms)
         if len(self._norms) == _READ_AT_ONCE:
             self.count()
@@ -40,6 +40,6 @@ class LeftOut:
     def count(self) -> int:
         """Returns the number of different patients so far."""
         if self._norms:
-            self._found.update(np.array(self._unread)[~np.isfinite(self._read(self._norms))])
+            self._found.update(np.concatenate(self._unread)[~np.isfinite(self._read(self._norms))])
             self._unread, self._norms = [], []
         return len(self._found)

@@ -27,7 +27,7 @@ def noise_of_steps(
 
     def fill(vector: Array, generator: np.random.Generator, start: int) -> None:
         piece = vector[start : start + _PIECE]
-        piece[:] = generator.normal(0, deviation, len(piece))
+        np.multiply(generator.standard_normal(len(piece)), deviation, out=piece)
 
     def begin() -> tuple[Array, Iterator[None]]:
         vector = np.empty(size, np.float32)

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from hashlib import blake2b
 
 import numpy as np
+from numpy.typing import NDArray
 
 from fluffle.schemas import UserError
 from fluffle.schemas.tables.columns import group_of
@@ -72,29 +73,42 @@ def _fingerprint(examples: Examples) -> bytes:
 
 
 class Patients:
-    """The patients of one client."""
+    """The patients of a client, or of a micro batch."""
 
-    def __init__(self, rows: Indices, numbers: Indices) -> None:
-        """rows: the client's examples. numbers: the patient of each example of the task."""
-        self._rows = rows[np.argsort(numbers[rows], kind="stable")]
-        self._starts = np.unique(numbers[self._rows], return_index=True)[1]
-        self._ends = np.append(self._starts[1:], len(rows))
+    def __init__(self, rows: Indices, counts: NDArray[np.intp]) -> None:
+        """rows: those of one patient after the other. counts: how many each patient has."""
+        self.rows, self.counts = rows, counts
+        self._starts = counts.cumsum() - counts
+
+    @staticmethod
+    def of(rows: Indices, numbers: Indices) -> Patients:
+        """rows: a client's examples. numbers: the patient of each example of the task."""
+        # NumPy sorts single numbers ten times as fast as it finds a stable order.
+        keys = np.sort(numbers[rows].astype(np.int64) * len(rows) + np.arange(len(rows)))
+        owners, order = np.divmod(keys, len(rows))
+        return Patients(rows[order], np.unique(owners, return_counts=True)[1])
 
     def __len__(self) -> int:
-        return len(self._starts)
+        return len(self.counts)
 
-    def sample(self, rate: float, rng: np.random.Generator, size: int) -> Iterator[list[Indices]]:
-        """Yields the rows of each patient of a Poisson sample, in micro batches. A micro batch has
-        at most ``size`` rows, or else a single patient.
+    @property
+    def first_rows(self) -> Indices:
+        """One row of each patient."""
+        return self.rows[self._starts]
+
+    def at(self, places: NDArray[np.intp] | list[int]) -> Patients:
+        """Returns these patients, in this order."""
+        counts = self.counts[places]
+        shifts = self._starts[places] - (counts.cumsum() - counts)
+        return Patients(self.rows[shifts.repeat(counts) + np.arange(counts.sum())], counts)
+
+    def sample(self, rate: float, rng: np.random.Generator, size: int) -> Iterator[Patients]:
+        """Yields a Poisson sample, in micro batches. A micro batch has at most ``size`` rows, or
+        else a single patient.
         """
-        batch: list[Indices] = []
-        filled = 0
-        for patient in np.flatnonzero(rng.random(len(self)) < rate):
-            rows = self._rows[self._starts[patient] : self._ends[patient]]
-            if batch and filled + len(rows) > size:
-                yield batch
-                batch, filled = [], 0
-            batch.append(rows)
-            filled += len(rows)
-        if batch:
-            yield batch
+        drawn = np.flatnonzero(rng.random(len(self)) < rate)
+        while len(drawn):
+            fitting = max(1, np.count_nonzero(self.counts[drawn[:size]].cumsum() <= size))
+            batch, drawn = drawn[:fitting], drawn[fitting:]
+            # Ghost clipping treats neighbours of one size together.
+            yield self.at(batch[self.counts[batch].argsort(kind="stable")])

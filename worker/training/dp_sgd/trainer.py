@@ -349,7 +349,7 @@ class DpSgdTrainer(ModelTrainer):
         if job.own_seed is not None and self._learns_encoding:
             raise UserError(_EXACT_ENCODING)
         noise = job.noise or dp_sgd_noise(self._table, self.plan.training)
-        patients = Patients(self._indices_of(job.client), self._numbers)
+        patients = Patients.of(self._indices_of(job.client), self._numbers)
         count = job.noisy_count or self._noisy_count(job, len(patients), noise.count_noise)
         if self.plan.training.learning_rate == "auto":
             self._use_rate(suitable_rate(self.plan, noise, count), job.version)
@@ -385,13 +385,9 @@ class DpSgdTrainer(ModelTrainer):
         rng = replace(job, turn=0, version=0).streams(self.plan.seed).generator("count")
         return max(round(rng.normal(patients, deviation)), math.ceil(deviation), 1)
 
-    def _add_patients(
-        self, sums: list[Tensor], batch: list[Indices], left_out: LeftOut
-    ) -> list[Tensor]:
-        batch = sorted(batch, key=len)  # ghost clipping treats neighbours of one size together
-        counts = np.array([len(rows) for rows in batch])
-        owners = np.repeat(np.arange(len(batch), dtype=np.int32), counts)
-        first, *others = batches_of(np.concatenate(batch), size=self._rows_at_once)
+    def _add_patients(self, sums: list[Tensor], batch: Patients, left_out: LeftOut) -> list[Tensor]:
+        owners = np.repeat(np.arange(len(batch), dtype=np.int32), batch.counts)
+        first, *others = batches_of(batch.rows, size=self._rows_at_once)
         try:
             gradients = self._gradients(first, owners[: len(first)])
             for rows in others:  # they belong to the only patient
@@ -399,15 +395,15 @@ class DpSgdTrainer(ModelTrainer):
                 gradients = [a + b for a, b in zip(gradients, more, strict=True)]
         except Exception as error:  # a failed training would show that this patient is there
             if len(batch) == 1:
-                left_out.add_error(batch[0], error)
+                left_out.add_error(batch.rows[0], error)
         else:
-            divisors = self._table.rows_per_patient or counts
+            divisors = self._table.rows_per_patient or batch.counts
             least = np.full(len(batch), divisors * self._table.clip_norm, np.float32)
             sums, norms = self._add_clipped(sums, gradients, least)
-            left_out.add_norms(batch, norms)
+            left_out.add_norms(batch.first_rows, norms)
             return sums
-        for rows in batch if len(batch) > 1 else ():
-            sums = self._add_patients(sums, [rows], left_out)
+        for place in range(len(batch)) if len(batch) > 1 else ():
+            sums = self._add_patients(sums, batch.at([place]), left_out)
         return sums
 
     def _ended(self, turn: Turn, trained: TrainingResult) -> TrainingResult:
