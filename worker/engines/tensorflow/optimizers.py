@@ -73,9 +73,13 @@ class FusedSgd(_Fused):
         self.variables = self._velocities = self._slots() if table.momentum else []
 
     def _update(self, i: int, variable: Variable, gradient: Gradient) -> None:
-        gradient = tf.convert_to_tensor(gradient)
         handle = variable.value.handle
         rate = tf.cast(self.learning_rate, gradient.dtype)
+        is_on_cpu = variable.value.device.endswith("CPU:0")  # on a GPU, XLA needs fixed shapes
+        if isinstance(gradient, tf.IndexedSlices) and is_on_cpu and not self._velocities:
+            _subtract_rows(variable.value, rate, gradient)
+            return
+        gradient = tf.convert_to_tensor(gradient)
         if not self._velocities:
             tf.raw_ops.ResourceApplyGradientDescent(var=handle, alpha=rate, delta=gradient)
             return
@@ -87,6 +91,16 @@ class FusedSgd(_Fused):
             momentum=tf.cast(self._momentum, gradient.dtype),
             use_nesterov=self._nesterov,
         )
+
+
+def _subtract_rows(variable: tf.Variable, rate: Tensor, gradient: tf.IndexedSlices) -> None:
+    """Change only the rows of an embedding that the batch has used."""
+    # Threads would subtract the gradients of a repeated token in any order.
+    rows, places = tf.unique(gradient.indices)
+    sums = tf.math.unsorted_segment_sum(gradient.values, places, tf.size(rows))
+    tf.raw_ops.ResourceScatterSub(resource=variable.handle, indices=rows, updates=rate * sums)
+    # After a scatter, TensorFlow would copy the whole embedding whenever a layer reads it.
+    tf.raw_ops.DisableCopyOnRead(resource=variable.handle)
 
 
 class FusedAdam(_Fused):
