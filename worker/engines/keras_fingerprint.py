@@ -18,6 +18,7 @@ from fluffle.worker.tasks.keras.sample_weights import broadcast_weights, weights
 from fluffle.worker.tasks.task import Task, examples_of
 from fluffle.worker.training.keras.building import new_model, seeded
 from fluffle.worker.training.keras.variables import generators_of, overrides_method
+from fluffle.worker.type_aliases import Tensor
 
 
 def trial_of(task: Task, device: str) -> TaskFingerprint | None:
@@ -28,8 +29,13 @@ def trial_of(task: Task, device: str) -> TaskFingerprint | None:
         return None
     compile_model(task, model, "sgd")
     floats = [one for one in model.weights if "float" in one.dtype]
+    # Keras has a layer's outputs on the last axis.
+    values = [
+        (one, keras.ops.convert_to_tensor(trial_values(tuple(one.shape)[::-1]).T, one.dtype))
+        for one in floats
+    ]
     return measure_trial(
-        partial(_loss, task, model, floats),
+        partial(_loss, task, model, values),
         made_with=f"keras {keras.__version__} with {keras.backend.backend()} on {device}",
         weights=sum(math.prod(one.shape) for one in floats),
         is_coarse=device != "cpu" or any("16" in one.compute_dtype for one in layers_of(model)),
@@ -37,9 +43,7 @@ def trial_of(task: Task, device: str) -> TaskFingerprint | None:
     )
 
 
-def _loss(task: Task, model: keras.Model, floats: list[keras.Variable]) -> float:
-    # Keras has a layer's outputs on the last axis.
-    values = [(one, trial_values(tuple(one.shape)[::-1]).T) for one in floats]
+def _loss(task: Task, model: keras.Model, values: list[tuple[keras.Variable, Tensor]]) -> float:
     seeds = [(one, np.array([number, 0])) for number, one in enumerate(generators_of(model))]
     examples = examples_of(task, "dataset")
     rows = np.arange(fixed_batch_size(model) or BATCH) % count_examples(examples.y)

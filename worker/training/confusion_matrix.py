@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from functools import partial
+from itertools import chain
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -32,12 +33,12 @@ def confusion(model: keras.Model, plan: Plan) -> NDArray[np.int64] | None:
     if fixed_batch_size(model) is not None or true is None or true.dtype.kind not in "iu":
         return None
     indices = test_indices(plan, task)
-    first = _outputs(model, task, indices[:1])
+    parts = (_outputs(model, task, part) for part in batches_of(indices))
+    first = next(parts, None)
     shape: tuple[int, ...] = getattr(first, "shape", ())  # a list of outputs has no shape
     if len(shape) != 2 or not 2 <= shape[1] <= MAX_CLASSES:
         return None
-    parts = batches_of(indices)
-    outputs = np.concatenate([np.asarray(_outputs(model, task, part)) for part in parts])
+    outputs = np.concatenate([np.asarray(one) for one in chain([first], parts)])
     return confusion_counts(true[indices], np.argmax(outputs, axis=1), shape[1])
 
 

@@ -75,7 +75,7 @@ Format = Literal["keras", "saved_model", "safetensors", "peft", "npz", "csv", "j
 CONFUSION = "confusion.json"
 #: Stands in the place of the model's file if only clients have models.
 _NO_MODEL = "model.txt"
-#: From so many bytes on, a model's file is worth a hint.
+#: From so many bytes on, a model's file is worth a hint, and its memory a search for garbage.
 _LARGE = 100_000_000
 _SUFFIX = {
     "keras": ".keras",
@@ -311,7 +311,8 @@ def write_models(folder: Path, code: Path | None) -> None:
     if is_whole and best is not None and best.is_result:
         shutil.copyfile(file, best_file)
     elif is_whole and best is not None:
-        release_memory()  # the result's model refers to itself, so it is still there
+        if file.stat().st_size > _LARGE:  # the search takes longer than a small model's saving
+            release_memory()  # the result's model refers to itself, so it is still there
         with users_code(task):
             write(best_file, best, is_model=False)
 

@@ -78,6 +78,7 @@ class TensorFlowTrainer(KerasTrainer):
         #: A TensorFlow variable that becomes true when the training should stop.
         self._stopped = _flag()
         self._counter = StepCounter()
+        self._has_metrics = False
         #: The compiled evaluations, by part of the examples.
         self._measuring: dict[str, tuple[Any, AnyExecution]] = {}
         #: With micro batches: what the loss that was traced last divides by.
@@ -421,14 +422,17 @@ class TensorFlowTrainer(KerasTrainer):
             return made[key]
 
     def _measured_examples(self, part: str, trains: bool) -> TensorFlowBatches:
-        """Returns the same as ``_examples``, but first adds one batch to the metrics. With this
-        batch, the metrics create their variables, which must happen outside a graph.
+        """Returns the same as ``_examples``. The first call adds one batch to the metrics. With
+        this batch, the metrics create their variables, which must happen outside a graph.
         """
         examples = self._examples(part, trains)
+        if self._has_metrics:
+            return examples
         x, y = examples.first(self._whole or 1)
         self._model.compute_metrics(x, targets_or_none(y), self._model(self.task.preprocess(x)))
         if self._gpu is not None:
             keep_accuracy_on_gpu(self._model)
+        self._has_metrics = True
         return examples
 
     def _assign(self, weights: list[Any], seeds: Any = None) -> None:

@@ -30,8 +30,6 @@ def copy_model(model: keras.Model) -> keras.Model:
         with custom_objects_scope(model):
             twin = _untrained(model)
         _adapt(twin, model)
-        if model.weights:  # a model that was never called may have inner models with weights
-            twin.set_weights(model.get_weights())
         parts = parts_of_model(model)
         twins = dict(zip(map(id, parts), parts_of_model(twin), strict=True))
         apply_settings(parts_of_model(twin), redirected(settings_of(parts), twins))
@@ -170,7 +168,9 @@ def _copy_layer(layer: keras.Layer) -> keras.Layer:
 
 
 def _adapt(twin: keras.Model, model: keras.Model) -> None:
-    """Copy what a configuration lacks: LoRA adapters, vocabularies, and what is trainable."""
+    """Copy what a configuration lacks: adapters, vocabularies, weights, and what is trainable."""
+    import keras
+
     pairs = list(zip(layers_of(twin), layers_of(model), strict=True))
     for copy, original in pairs:
         if getattr(original, "lora_enabled", False) and not copy.lora_enabled:
@@ -181,6 +181,7 @@ def _adapt(twin: keras.Model, model: keras.Model) -> None:
             copy.trainable = original.trainable
     for own, other in zip(twin.weights, model.weights, strict=True):
         own.trainable = other.trainable
+        own.assign(keras.ops.copy(other.value))  # TensorFlow copies only when one of them changes
 
 
 def _copy_table(copy: keras.Layer, original: keras.Layer) -> None:

@@ -32,7 +32,7 @@ from fluffle.worker.training.keras.optimizers import make_keras_optimizer
 from fluffle.worker.training.keras.variables import (
     overrides_method,
     parameters_of,
-    payload,
+    spec_of,
     tables_of,
     weights_of,
 )
@@ -73,7 +73,7 @@ def with_weights(
         weights = own_model(plan, state, weights)
     if travel is not None:
         weights = travel.inward(weights, state)
-    if wrong := spec_mismatch(spec(weights), spec(payload(model))):
+    if wrong := spec_mismatch(spec(weights), spec_of(model)):
         raise ValueError(f"these weights do not fit the model of {plan.task.name}: {wrong}")
     tables = tables_of(model)
     if tables is not None and not np.array_equal(tables, [*weights.values()][-1]):

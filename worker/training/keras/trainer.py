@@ -28,6 +28,7 @@ from fluffle.worker.training.keras.variables import (
     generators_of,
     parameters_of,
     payload,
+    spec_of,
     weights_of,
 )
 from fluffle.worker.training.keras.weight_groups import check_sent_size, named_paths, select_weights
@@ -56,7 +57,7 @@ class KerasTrainer(ModelTrainer):
         self._micro = plan.training.micro_batch_size
         if self._micro:
             check_losses(model, self._whole)
-        self._spec = spec(payload(model))
+        self._spec = spec_of(model)
         check_sent_size(model, self._travel, self._copies)
 
     @abstractmethod

@@ -17,7 +17,7 @@ import keras
 import numpy as np
 
 from fluffle.schemas import Tensors, UserError
-from fluffle.schemas.tensors import DTYPES, named
+from fluffle.schemas.tensors import DTYPES, Spec, named
 from fluffle.worker.keras_internals import layers_of
 from fluffle.worker.type_aliases import Variable
 
@@ -51,7 +51,16 @@ def weights_of(model: keras.Model) -> dict[str, Variable]:
 
 def payload(model: keras.Model) -> Tensors:
     """Returns the arrays that a message contains: all weights, and the hash of look-up tables."""
-    found = {name: np.asarray(v.value) for name, v in weights_of(model).items()}
+    return {name: np.asarray(part) for name, part in _sent_parts(model).items()}
+
+
+def spec_of(model: keras.Model) -> Spec:
+    """Returns the ``spec`` of the ``payload``, and copies no weights."""
+    return {name: (str(part.dtype), tuple(part.shape)) for name, part in _sent_parts(model).items()}
+
+
+def _sent_parts(model: keras.Model) -> dict[str, Any]:
+    found = weights_of(model)
     tables = tables_of(model)
     return (
         found

@@ -19,7 +19,7 @@ from fluffle.schemas.tables.training import WeightsTable
 from fluffle.schemas.tensors import Array, spec
 from fluffle.worker.keras_internals import direct_layers_of, generated_name, layers_of
 from fluffle.worker.training.keras.building import FIRST_NAMES, numbered
-from fluffle.worker.training.keras.variables import payload, weights_of
+from fluffle.worker.training.keras.variables import payload, spec_of, weights_of
 from fluffle.worker.training.message_size import check_message_size
 from fluffle.worker.training.weight_selection import Group, WeightSelection, assign_groups
 from fluffle.worker.type_aliases import Variable
@@ -84,7 +84,7 @@ def check_sent_size(model: keras.Model, travel: WeightSelection | None, copies: 
     copies: the number of tensors that are sent for each trainable tensor.
     """
     if travel is None:
-        check_message_size(spec(payload(model)), lambda: named_paths(model), copies)
+        check_message_size(spec_of(model), lambda: named_paths(model), copies)
     else:
         check_message_size(spec(travel.initial()), copies=copies)
 
