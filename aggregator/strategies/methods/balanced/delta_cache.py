@@ -51,7 +51,7 @@ from fluffle.aggregator.strategies.methods.balanced.cache_entries import (
     pop_departed,
     with_entries,
 )
-from fluffle.aggregator.strategies.methods.balanced.round_step import Mean, Round, weight_for
+from fluffle.aggregator.strategies.methods.balanced.round_step import Mean, Round
 from fluffle.schemas import Tensors
 from fluffle.schemas.tensors import Array
 
@@ -93,7 +93,8 @@ class LastDeltas:
         if self._unusual or self._has_lost_site:
             numbers = replace(numbers, drops_momentum=1.0)
         lags = [(last.facts.lag, last.facts.examples) for last in self._counting.values()]
-        weight = min(weight_for(lags), numbers.turnout / max(0.5, numbers.usual_turnout))
+        turnout = numbers.turnout / max(0.5, numbers.usual_turnout)
+        weight = min(self._round.weight_for(lags), turnout)
         deltas = {e: self._unusual.get(e, last) for e, last in self._counting.items()}
         factors = self._factors([last for last in deltas.values() if last.tensors], weight)
         step = np.zeros_like(self._round.start)

@@ -15,7 +15,9 @@ of |D'|. So there is less momentum when the steps shrink or bend. Sampled client
 so the fewer clients train, the more only the length of D counts. The limit of beta begins at 0
 and rises slowly, so that the momentum can overshoot by little more than the model is already ahead
 of FedAvg. For this reason, clients can train from the very model that is measured and exported.
-When a step turns back, there is no momentum, and the limit begins at 0 again.
+When a step turns back, there is no momentum, and the limit begins at 0 again. But late in a run,
+noise turns many single steps while the model still has far to go. So the straighter the model's
+path was in the last half of the run, the more a step must turn.
 
 A quorum or a deadline that the experiment sets can make a version before all clients had their
 time. It is the model with which the round would end if no further update came. The round then goes
@@ -52,10 +54,14 @@ STATISTICS_RISE = 1 / 3
 #: changes by ``TURN`` for each unit of the cosine.
 SIDEWAYS = 0.65
 TURN = 4.0
+#: From this round on, a quarter of the run has enough steps to average their noise.
+DRIFT_ROUNDS = 12
 #: A usual round is a mean over about so many.
 USUAL_ROUNDS = 4
-#: L is this quantile, because half of the deltas are often late without harm.
-LAG_QUANTILE = 0.4
+#: L is this quantile, because two of three deltas are often late without harm. Under a quorum,
+#: as many can be late in every round, which does harm.
+LAG_QUANTILE = 0.25
+SPLIT_LAG_QUANTILE = 0.4
 
 _NUMBERS = "server/round/numbers"
 #: Samples of y', y and D.
@@ -185,6 +191,16 @@ class Round:
         base = float(self.trajectory.versions[-1]) - staleness
         return max(0.0, self.numbers.start - base) / self.numbers.last_versions
 
+    def weight_for(self, lags: Iterable[tuple[float, float]]) -> float:
+        """Returns w. lags: how many rounds each delta is late, with its weight."""
+        lags = sorted(lags)
+        quantile = SPLIT_LAG_QUANTILE if self.is_split else LAG_QUANTILE
+        rest = quantile * math.fsum(weight for _, weight in lags)
+        for lag, weight in lags:
+            if (rest := rest - weight) <= 0:
+                return 1 / (1 + 1.5 * lag)
+        return 1.0
+
     def following(self, state: State, mean: Mean, rate: float, numbers: Numbers) -> State:
         """Returns the state of the next version. numbers: those of the round with this buffer."""
         step = rate * mean.sample + mean.carried * self.step
@@ -207,21 +223,18 @@ class Round:
         if not (0 < lengths < math.inf and numbers.last_length):
             return 0.0, 0.0
         cosine = dot(step, way) / lengths
-        goes_on = min(1.0, max(0.0, SIDEWAYS + TURN * cosine))
+        goes_on = min(1.0, max(0.0, SIDEWAYS + TURN * (cosine + self._drift())))
         run = min(len(MOST_MOMENTUM) - 1, goes_on * (numbers.last_run + rise))
         most = MOST_MOMENTUM[round(run)]
         ahead = length * max(0.0, 1 - share * (1 - cosine))
         return goes_on * min(most, FOLLOW_UP * ahead / numbers.last_length), run
 
-
-def weight_for(lags: Iterable[tuple[float, float]]) -> float:
-    """Returns w. lags: how many rounds each delta is late, with its weight."""
-    lags = sorted(lags)
-    rest = LAG_QUANTILE * math.fsum(weight for _, weight in lags)
-    for lag, weight in lags:
-        if (rest := rest - weight) <= 0:
-            return 1 / (1 + 1.5 * lag)
-    return 1.0
+    def _drift(self) -> float:
+        """Returns the cosine between the last two quarters of the path, if they go on."""
+        if self.numbers.round < DRIFT_ROUNDS:
+            return 0.0
+        cosine = self.trajectory.cosine(float(self.trajectory.versions[-1]) / 4)
+        return max(0.0, cosine or 0.0)
 
 
 def _has_statistics(state: State) -> bool:

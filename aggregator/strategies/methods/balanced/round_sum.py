@@ -22,7 +22,7 @@ from fluffle.aggregator.strategies.arithmetic.state_operations import (
 )
 from fluffle.aggregator.strategies.arithmetic.trajectory import part_ahead, sample
 from fluffle.aggregator.strategies.base import State, model_of
-from fluffle.aggregator.strategies.methods.balanced.round_step import Mean, Round, weight_for
+from fluffle.aggregator.strategies.methods.balanced.round_step import Mean, Round
 from fluffle.schemas import ClientUpdate
 
 
@@ -53,7 +53,7 @@ def step_by_sum(state: State, rate: float, share: float) -> State:
     now = Round.of(state, stalenesses)
     before = now.numbers
     turnout = before.turnout + buffered(state, "weight")
-    weight = weight_for((now.lag_of(staleness), 1.0) for staleness in stalenesses)
+    weight = now.weight_for((now.lag_of(staleness), 1.0) for staleness in stalenesses)
     divisor = (max(turnout, before.usual_turnout) or 1.0) / weight
     sums = sums_of(state)
     mean = Mean(
