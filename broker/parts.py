@@ -47,7 +47,10 @@ long stream by an empty one. A worker has these states::
     downloading ── other parts: its own are gone ─────────────> downloading their copy
                                                                 (``slow_downloads``), or the newest
 
-With ``transfer.bits = "auto"``, a download may consist of several differences (``chain``).
+**Slow links.** After a slow upload, a worker or site compresses the parts of its next one
+(``compression``). Once the leader has seen such a part, it also offers each model as a compressed
+difference (``model_differences``). With ``transfer.bits = "auto"``, it always does, and a download
+may consist of several differences.
 
 **Turns.** Parts go to a stream of their own, and the notice goes to the work queue. The slot that
 takes the notice reads the parts from the stream. If the stream has deleted them, the slot acks the
@@ -73,6 +76,7 @@ from typing import Self
 
 from fluffle.base.memory import trim_memory
 from fluffle.base.sizes import MIB
+from fluffle.broker.compression import compress, decompress
 from fluffle.broker.errors import CannotKeep
 from fluffle.broker.transport import PARTS_SIZE, Envelope
 from fluffle.schemas import GlobalModel, Message
@@ -101,6 +105,8 @@ PLACE = "parts_place"
 SIZE = PARTS_SIZE
 OFFSET = "parts_offset"
 LENGTH = "parts_length"
+#: In a compressed part: its size before.
+COMPRESSED = "parts_compressed"
 #: In the message before a model's parts: they belong to a new version, whose notice will follow.
 AHEAD = "parts_ahead"
 #: In the notice of a rounded model: the prefix of the headers for the exact model's parts.
@@ -129,6 +135,8 @@ class Parts:
     offset: int = 0
     #: The size of each part but the last.
     length: int = MAX_PART_BYTES
+    #: Only for the sender: whether it compresses the parts that get shorter by this.
+    compresses: bool = False
 
     @classmethod
     def of(cls, headers: Mapping[str, int | str], prefix: str = "") -> Self | None:
@@ -175,7 +183,10 @@ class Parts:
             yield self._part(place, b"".join(part))
 
     def _part(self, place: int, body: bytes) -> Envelope:
-        return Envelope(body, PART, f"{self.name}:{place}", {**self.headers(), PLACE: place})
+        headers = {**self.headers(), PLACE: place}
+        if self.compresses and len(packed := compress(body)) < len(body):
+            headers[COMPRESSED], body = len(body), packed
+        return Envelope(body, PART, f"{self.name}:{place}", headers)
 
     def notice(self, whole: Envelope) -> Envelope:
         """Returns the notice that announces these parts."""
@@ -291,8 +302,10 @@ class ReceivedParts:
 
     def add(self, part: Envelope) -> None:
         """Store a part, unless it is already stored or does not fit. Raises: CannotKeep."""
-        place = part.headers.get(PLACE)
-        length = part.size
+        place, body = part.headers.get(PLACE), part.body
+        if isinstance(size := part.headers.get(COMPRESSED), int):
+            body = decompress(body, size) if size <= MAX_PART_BYTES else b""
+        length = len(body)
         if not isinstance(place, int) or place in self._lengths or not length:
             return
         if 0 <= place <= self.parts.size - length and self.parts.size <= MAX_BODY_BYTES:
@@ -300,7 +313,7 @@ class ReceivedParts:
                 if self.parts.size > _TRIM_BYTES:
                     trim_memory()  # glibc keeps freed arrays, whose memory a mapping cannot use
                 self._body = self._allocate(self.parts.size)
-            self._body.write(place, part.body)
+            self._body.write(place, body)
             self._lengths[place] = length
             while self.prefix in self._lengths:
                 self.prefix += self._lengths[self.prefix]

@@ -65,7 +65,9 @@ class RabbitMQAggregatorPort(Port):
             user=self.user,
             check=self._check_lead,
         )
-        self._models = ModelSender(self._lead, self._publisher)
+        self._models = ModelSender(
+            self._lead, self._publisher, lambda: self._in_parts.has_slow_link
+        )
         self._turn_parts = PartsStream(self._lead, self._topology.turn_parts)
         self._board = StatusStream(self._publishing, self._topology)
         self._states = StateSender(self._lead)

@@ -73,7 +73,7 @@ class RabbitMQWorkerPort(Port):
         super().__init__(settings, f"worker {worker_id}")
         self._worker_id = worker_id
         self._uploads: list[Upload] = []
-        self._is_paced = False
+        self._is_paced = self._is_link_slow = False
         self._mailbox: tuple[object, Queue] | None = None
         #: The order of the newest model that a turn needs and that has not arrived.
         self._owed: Order | None = None
@@ -228,10 +228,10 @@ class RabbitMQWorkerPort(Port):
         self._publisher.publish(self._topology.updates.route, [envelope])
 
     def _submit_parts(self, update: Envelope) -> None:
-        upload = Upload(self._publisher, self._topology, update)
+        upload = Upload(self._publisher, self._topology, update, self._is_link_slow)
         self._uploads.append(upload)
         try:
-            upload.send()
+            self._is_link_slow = upload.send()
         finally:
             self._uploads.remove(upload)
 

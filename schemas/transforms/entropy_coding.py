@@ -31,9 +31,19 @@ _PARAMETERS = zstandard.ZstdCompressionParameters(
 )
 
 
+def compressor() -> zstandard.ZstdCompressionObj:
+    """Returns a stream that codes each flushed block with its own statistics."""
+    return zstandard.ZstdCompressor(compression_params=_PARAMETERS).compressobj()
+
+
+def decompressor(packed: bytes | memoryview) -> zstandard.ZstdDecompressionReader:
+    """Returns a reader for the bytes of a ``compressor``. Its memory is limited."""
+    return zstandard.ZstdDecompressor(max_window_size=2**_WINDOW_LOG).stream_reader(packed)
+
+
 def pack(rounded: Iterable[tuple[Exponents, Levels]]) -> NDArray[np.uint8]:
     """Returns the bytes for the exponents and levels of a tensor's pieces."""
-    stream = zstandard.ZstdCompressor(compression_params=_PARAMETERS).compressobj()
+    stream = compressor()
     packed = bytearray()
     for exponents, levels in rounded:
         for section in (exponents, *_sections(levels)):
@@ -47,9 +57,7 @@ def unpack(
     packed: Array, shape: tuple[int, ...]
 ) -> Iterator[tuple[TensorChunk, Exponents, Levels]]:
     """Reverse ``pack``. Raises: ValueError if these are not the bytes of such a tensor."""
-    stream = zstandard.ZstdDecompressor(max_window_size=2**_WINDOW_LOG).stream_reader(
-        raw_bytes(packed)
-    )
+    stream = decompressor(raw_bytes(packed))
 
     def read(count: int) -> NDArray[np.uint8]:
         section = stream.read(count)

@@ -1,4 +1,4 @@
-"""The chain of differences between models, for ``transfer.bits = "auto"``.
+"""The chain of differences between models, for ``transfer.bits = "auto"`` and for slow links.
 
 For each model, the leader writes the difference to the model before into the stream, and then the
 whole model (``schemas.weights.model_differences``). The notice names both the whole model and the
@@ -9,6 +9,9 @@ Bases are known by their hashes and not by their versions. So a rollback or a ne
 whole download, but cannot lead to a wrong model.
 
 The notice also has the hash of the model's levels, which each receiver checks.
+
+The "levels" of an exact model are its tensors, and the whole model is the usual message. Its
+difference is an exclusive or, which only the compression of its parts makes short.
 """
 
 from __future__ import annotations
@@ -17,11 +20,14 @@ import re
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
+import numpy as np
+
 from fluffle.broker.parts import Parts
 from fluffle.broker.rabbitmq.transfers.parts_stream import PartsStream
 from fluffle.broker.transport import Envelope
 from fluffle.schemas import GlobalModel, Tensors, decode, tensors_sha256
 from fluffle.schemas.codec import Buffer
+from fluffle.schemas.tensors import raw_bytes, spec
 from fluffle.schemas.weights.model_differences import (
     apply_difference,
     can_diff,
@@ -61,8 +67,8 @@ class _Difference:
 class DifferenceChain:
     """The leader's side. It needs one thread at a time."""
 
-    def __init__(self, stream: PartsStream, put: Callable[[Envelope], Parts]) -> None:
-        """put: writes a message to this stream."""
+    def __init__(self, stream: PartsStream, put: Callable[..., Parts]) -> None:
+        """put: as ``stream.put``."""
         self._stream = stream
         self._put = put
         self._base: BaseLevels | None = None
@@ -71,13 +77,16 @@ class DifferenceChain:
     def extend(self, model: GlobalModel) -> dict[str, int | str]:
         """Write this model's difference and the whole model. Returns the headers of its notice."""
         levels = pack_model(model).tensors
+        is_exact = model.plan.bits is None
 
         def put(base: Tensors | None) -> Parts:
-            sent = model.model_copy(update={"tensors": difference(levels, base)})
-            return self._put(Envelope.of(sent))
+            sent = model.model_copy(
+                update={"tensors": (_xor if is_exact else difference)(levels, base)}
+            )
+            return self._put(Envelope.of(sent), compresses=is_exact and base is not None)
 
         chain = []
-        if self._base and can_diff(levels, self._base.tensors):
+        if self._base and (_have_one_spec if is_exact else can_diff)(levels, self._base.tensors):
             start = self._stream.written
             newest = _Difference(self._base.sha256, put(self._base.tensors), start)
             chain = [*self._differences, newest]
@@ -88,9 +97,8 @@ class DifferenceChain:
         if any(one.parts.offset >= whole.offset for one in chain):
             chain = []  # the stream is a new one, in which a reader would wait for these places
         chain = [one for one in chain if self._stream.written - one.start < self._stream.keeps]
-        self._differences = chain[
-            useful_chain_start([one.parts.size for one in chain], whole.size) :
-        ]
+        sizes = [one.parts.size for one in chain]
+        self._differences = chain[-1 if is_exact else useful_chain_start(sizes, whole.size) :]
         places = " ".join(map(str, self._differences))
         return whole.headers() | {LEVELS: self._base.sha256, CHAIN: places}
 
@@ -113,8 +121,29 @@ def assemble_levels(
     """
     levels = base.tensors if base else {}
     for body in bodies:
-        levels = apply_difference(decode(body).payload or {}, levels or None)
+        sent = decode(body)
+        is_exact = isinstance(sent, GlobalModel) and sent.plan.bits is None
+        levels = (_xor if is_exact else apply_difference)(sent.payload or {}, levels or None)
     sha256 = tensors_sha256(levels)
     if sha256 != notice.headers[LEVELS]:
         raise ValueError("its hash is not the one that the aggregator has named")
     return BaseLevels(levels, sha256)
+
+
+def _have_one_spec(tensors: Tensors, base: Tensors) -> bool:
+    return spec(tensors) == spec(base)
+
+
+def _xor(tensors: Tensors, base: Tensors | None) -> Tensors:
+    """Makes an exact model's difference, and reverses it. Raises: ValueError."""
+    if base is None:
+        return tensors
+    if not _have_one_spec(tensors, base):
+        raise ValueError("the names or shapes of the tensors do not fit")
+    changed = {}
+    for name, array in tensors.items():
+        new, old = (np.frombuffer(raw_bytes(one), np.uint8) for one in (array, base[name]))
+        changed[name] = np.frombuffer(memoryview(new ^ old).toreadonly(), array.dtype).reshape(
+            array.shape
+        )
+    return changed

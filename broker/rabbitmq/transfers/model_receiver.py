@@ -14,6 +14,7 @@ from fluffle.base.sizes import MIB
 from fluffle.broker.memory_queues import NewestModelQueue, Order
 from fluffle.broker.parts import (
     AHEAD,
+    COMPRESSED,
     EXACT,
     SIZE,
     InMemory,
@@ -213,11 +214,12 @@ class ModelReceiver:
         if parts and offset is not None and AHEAD in message.headers:
             self._begin(replace(parts, offset=offset), None)
 
-    def _on_part(self, size: int) -> None:
+    def _on_part(self, part: Envelope) -> None:
         fetch = self._fetch
         assert fetch is not None, "a download that has ended reports no parts"
-        self.bytes_down += size
-        fetch.meter.add(size)
+        self.bytes_down += part.size
+        size = part.headers.get(COMPRESSED)
+        fetch.meter.add(size if isinstance(size, int) else part.size)
         is_last = fetch.has_reported and fetch.download.received.complete
         if is_last or time.monotonic() - fetch.reported_at >= _POSITION_S:
             fetch.has_reported = True

@@ -6,6 +6,7 @@ The store receives a large model in parts, and all mailboxes receive its notice
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from functools import partial
 
@@ -33,10 +34,13 @@ _Places = dict[str, int | str]
 class ModelSender:
     """Publishes global models, one at a time, and finds the newest published model."""
 
-    def __init__(self, lead: LeaderContext, publisher: Publisher) -> None:
+    def __init__(
+        self, lead: LeaderContext, publisher: Publisher, has_slow_link: Callable[[], bool]
+    ) -> None:
         """publisher: sends models that fit into one message, and the notices of larger ones."""
         self._lead = lead
         self._publisher = publisher
+        self._has_slow_link = has_slow_link
         self._parts = PartsStream(lead, lead.topology.model_parts)
         self.slow_downloads = SlowDownloads(self._parts)
         self._chain = DifferenceChain(self._parts, self._put)
@@ -124,12 +128,22 @@ class ModelSender:
         if self._publisher.needs_parts(envelope.size) or (
             is_large(envelope) and self._parts.exists()
         ):
+            if (
+                isinstance(model, GlobalModel)
+                and not model.plan.bits
+                and self._offers_difference(envelope)
+            ):
+                return self._chain.extend(model)
             return self._put(envelope, ahead).headers()
         return None
 
-    def _put(self, model: Envelope, ahead: bool = False) -> Parts:
+    def _offers_difference(self, model: Envelope) -> bool:
+        """The stream must still have room for two whole models."""
+        return self._has_slow_link() and 4 * model.size < self._parts.keeps
+
+    def _put(self, model: Envelope, ahead: bool = False, compresses: bool = False) -> Parts:
         self.slow_downloads.rescue(model.size)
-        parts = self._parts.put(model, ahead)
+        parts = self._parts.put(model, ahead, compresses)
         self.slow_downloads.add(parts)
         return parts
 

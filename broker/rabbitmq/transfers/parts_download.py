@@ -27,9 +27,9 @@ class Download(Consumer):
         link: Link,
         stream: str,
         received: ReceivedParts,
-        on_part: Callable[[int], None] = lambda size: None,
+        on_part: Callable[[Envelope], None] = lambda part: None,
     ) -> None:
-        """on_part: called in the I/O thread after each part, with its size."""
+        """on_part: called in the I/O thread after each part."""
         super().__init__(
             link,
             lambda _channel: stream,
@@ -99,7 +99,7 @@ class Download(Consumer):
             self._read_to = self.offset or self._read_to
         if self.is_gone or self.received.complete:
             self.end()
-        self._on_part(part.size)
+        self._on_part(part)
 
 
 class Peek(Consumer):

@@ -37,10 +37,13 @@ class PartsStream:
             self._finder = self._lead.publisher(optional.declare, optional)
         return self._finder.takes_parts(self._stream.route)
 
-    def put(self, message: Envelope, ahead: bool = False) -> Parts:
+    def put(self, message: Envelope, ahead: bool = False, compresses: bool = False) -> Parts:
         """Send the message's parts to the stream; returns their place. ahead: see ``AHEAD``."""
         while True:
-            if parts := self._write(self._publisher.parts_for(message.size), message, 0, ahead):
+            new = dataclasses.replace(
+                self._publisher.parts_for(message.size), compresses=compresses
+            )
+            if parts := self._write(new, message, 0, ahead):
                 return parts
 
     def copy(self, parts: Parts, rest: int) -> Parts | None:

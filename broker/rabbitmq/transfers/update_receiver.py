@@ -21,6 +21,7 @@ from pika.exceptions import ChannelClosedByBroker
 from fluffle.base.sizes import human_bytes
 from fluffle.broker.errors import CannotKeep
 from fluffle.broker.parts import (
+    COMPRESSED,
     FORGOTTEN_S,
     MAX_PART_BYTES,
     MISSING_S,
@@ -144,6 +145,8 @@ class UpdateReceiver:
         self.consumer = PartsConsumer(link, topology, self.keep)
         #: The largest update in bytes. Updates above this limit are not kept.
         self.largest = MAX_BODY_BYTES
+        #: Whether a sender has compressed a part, because its link is slow.
+        self.has_slow_link = False
         self._folder = folder or Path(tempfile.gettempdir())
         self._transfers: dict[_Key, Transfer] = {}
         self._failure: CannotKeep | None = None
@@ -210,6 +213,7 @@ class UpdateReceiver:
             return
         transfer = self._transfers.get(key) or self._begin(key, parts)
         transfer.at = self._now
+        self.has_slow_link |= COMPRESSED in part.envelope.headers
         transfer.parts.append(dataclasses.replace(part, envelope=_KEPT))
         if not transfer.notices and parts.size <= self.largest:
             try:
