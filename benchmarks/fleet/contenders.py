@@ -10,8 +10,8 @@ import checkpoint
 import programs
 import workload
 from machines import HERE, Fleet
-from programs import ADMINS_KIT, FLOWER, KITS, NVFLARE, login, start_rabbitmq
-from scenarios import PLACES, VANISH_S
+from programs import ADMINS_KIT, FLOWER, KITS, NVFLARE, SITES, login, start_rabbitmq
+from scenarios import HAS_SITES, PLACES, VANISH_S
 from settings import HEARTBEAT_S, HEARTBEAT_TIMEOUT_S, ROUNDS
 
 import fluffle
@@ -53,18 +53,24 @@ class Fluffle(programs.Fluffle):
     def start(self, fleet: Fleet) -> None:
         _, seed = workload.settings(fleet.folder.parent)
         shutil.copy(HERE / "pooled_task.py", fleet.folder)
+        clients = f"task.clients = {len(PLACES)}"
+        users, role = "", f"--name worker-$SITE --task . {login('worker')}"
+        if HAS_SITES:
+            clients = f"task.clients = 0\nparticipation.residents = {SITES}"
+            users = " ".join(f"--site {name}" for name in SITES)
+            role = f"--client-id site$PLACE --task pooled_task.py:Clothes {login('site$PLACE')}"
         (fleet.folder / "run.toml").write_text(
-            f'task.name = "pooled_task.py:Clothes"\ntask.clients = {len(PLACES)}\n'
+            f'task.name = "pooled_task.py:Clothes"\n{clients}\n'
             f"experiment.seed = {seed}\nexperiment.versions = {workload.ROUNDS}\n"
             f"evaluation.every_updates = 0\naggregation.keep_versions = 50\n{self.argument}\n"
         )
-        fleet.call("fluffle broker definitions users.json passwords")
+        fleet.call(f"fluffle broker definitions users.json passwords {users}")
         start_rabbitmq(fleet)
         # The machines share no disk.
         fleet.start_sites(
             5671,
             'OWN="$LINKS_FOLDER/machine$SITE"; mkdir -p "$OWN"; HOME="$OWN" TMPDIR="$OWN" '
-            f'fluffle worker --name worker-$SITE --state "$OWN" --task . {login("worker")}',
+            f'fluffle worker --state "$OWN" {role}',
         )
         fleet.start_centre(
             "{ [ -e run ] || python -c 'import workload; workload.wait_for_start()'; } && "

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from federation import Federation, repeated
 from network import Site
-from scenarios import PLACES
+from scenarios import FLEET, PLACES
 
 HERE = Path(__file__).resolve().parent
 
@@ -23,6 +23,7 @@ class Fleet(Federation):
         """imports: a further folder from which the processes import."""
         super().__init__(folder, python, [place.link for place in PLACES], cleanup)
         self._environment["PYTHONPATH"] += f"{os.pathsep}{HERE}{os.pathsep}{imports}"
+        self._environment["FLEET"] = FLEET
         self.scenario = scenario
         self._cleanup = cleanup
         #: The place of each machine.

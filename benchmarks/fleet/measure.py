@@ -1,6 +1,6 @@
 """Compares programs on machines that differ and fail; prints the tables of README.md. Needs root.
 
-python benchmarks/fleet/measure.py [--only flower …] [--scenarios killed …] [--seeds 0 1 2]
+[FLEET=sites] python benchmarks/fleet/measure.py [--only flower …] [--scenarios killed …]
 """
 
 from __future__ import annotations

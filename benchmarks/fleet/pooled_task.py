@@ -1,4 +1,4 @@
-"""The job as a task of Fluffle. Any worker trains any share."""
+"""The job as a task of Fluffle. A client's name ends with the number of its share."""
 
 import secrets
 
@@ -14,12 +14,12 @@ class Clothes(ArrayTask):
         return workload.first_weights()
 
     def client_indices(self, client):
-        return np.arange(len(workload.examples_of(int(client))[1]))
+        return np.arange(len(workload.examples_of(int(str(client)[-1]))[1]))
 
     def train(self, weights, client, rng, state, version):
         # A metric must be a number. rng would give a repeated turn the same one.
         number = secrets.randbits(48)
-        trained = training.train(str(number), weights, int(client), version)
+        trained = training.train(str(number), weights, int(str(client)[-1]), version)
         return *trained, {"training": number}, None
 
     def evaluate(self, weights):

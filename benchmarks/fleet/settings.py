@@ -2,6 +2,8 @@
 
 from typing import NamedTuple
 
+from scenarios import PLACES, Place
+
 
 class Rounds(NamedTuple):
     momentum: float
@@ -20,9 +22,16 @@ class Compass(NamedTuple):
     patience: float
 
 
+def _timeout_s(slowest: Place) -> int:
+    return round(slowest.training_s + slowest.transfer_s + 2)
+
+
 #: Rounds that wait for all machines, or for the three fastest. The timeouts have a margin of 2 s.
 #: The first have the values that are best with three and four answers, because machines vanish.
-ROUNDS = {"all": Rounds(0.4, 1.5, 16), "fastest": Rounds(0.7, 1.0, 11)}
+ROUNDS = {
+    "all": Rounds(0.4, 1.5, _timeout_s(PLACES[3])),
+    "fastest": Rounds(0.7, 1.0, _timeout_s(PLACES[2])),
+}
 #: NVFlare waits for this many answers, and then for these seconds. If machines vanish, the third
 #: answer often does not come.
 NVFLARE_ANSWERS = {"steady": (3, 0), "killed": (3, 0), "vanishing": (2, 2)}

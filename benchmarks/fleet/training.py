@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 import workload
-from scenarios import PLACES
+from scenarios import PLACES, share_of
 from workload import Weights
 
 JOURNAL = "trainings.jsonl"
@@ -60,8 +60,7 @@ def _mean_steps() -> float:
 
 
 def share_for(turn: int) -> int:
-    """A peer's machine takes the shares in turn, so that no share depends on a slow machine."""
-    return (place() + turn) % len(PLACES)
+    return share_of(place(), turn)
 
 
 def finished(folder: Path) -> list[Training]:

@@ -19,7 +19,7 @@ from pathlib import Path
 sys.path.append(str(Path(__file__).resolve().parents[1] / "links"))
 
 import workload
-from scenarios import PLACES, TARGET, WIDTHS
+from scenarios import PLACES, TARGET, WIDTHS, share_of
 from tables import print_head, print_row
 from workload import Weights
 
@@ -39,7 +39,7 @@ def turn_times(weights: Weights) -> list[float]:
 
 
 def difference(weights: Weights, share: int, version: int) -> tuple[Weights, int]:
-    trained, examples = workload.train(weights, share % len(PLACES), version, seconds=0)
+    trained, examples = workload.train(weights, share, version, seconds=0)
     return {name: trained[name] - weights[name] for name in weights}, examples
 
 
@@ -49,7 +49,9 @@ def rounds(answers: int, nesterov: bool, momentum: float, rate: float) -> Versio
     round_s = turn_times(weights)[answers - 1]
     velocity = dict.fromkeys(weights, 0)
     for version in count():
-        updates = [difference(weights, place + version, version) for place in range(answers)]
+        updates = [
+            difference(weights, share_of(place, version), version) for place in range(answers)
+        ]
         total = sum(examples for _, examples in updates)
         for name in weights:
             mean = sum(update[name] * (examples / total) for update, examples in updates)
@@ -72,7 +74,7 @@ def fedbuff(buffer: int, staleness: bool, rate: float) -> Versions:
         idle, updates = [], []
         while len(updates) < buffer:
             now, place, base_version, base = heapq.heappop(busy)
-            update, _ = difference(base, place + turns[place], base_version)
+            update, _ = difference(base, share_of(place, turns[place]), base_version)
             weight = 1 / (1 + (version + 1 - base_version) ** 0.5) if staleness else 1
             updates.append((update, weight))
             turns[place] += 1

@@ -22,7 +22,7 @@ sys.path[:0] = map(str, CONTENDERS["fedcompass"].python().parents[1].glob("lib/*
 import workload
 from checkpoint import Checkpoint
 from fedcompass import arrays, difference, new_scheduler, turn_s
-from scenarios import PLACES
+from scenarios import PLACES, share_of
 from settings import Compass
 from tune import Versions, data_folders, print_grid
 
@@ -54,7 +54,7 @@ def fedcompass(*values: float) -> Versions:
         now, is_arrival, which = min(ends + [(busy[place][0], True, place) for place in busy])
         if is_arrival:
             _, base, steps, turn, its_version = busy.pop(which)
-            trained, _ = workload.train(base, (which + turn) % len(PLACES), its_version, 0, steps)
+            trained, _ = workload.train(base, share_of(which, turn), its_version, 0, steps)
         # The scheduler counts its time from here, and its timers must not run in real time.
         scheduler.start_time = time.time() - now
         if is_arrival:

@@ -65,6 +65,8 @@ class Slot:
         self._news = worker.news
         #: The turns that this slot has passed since it last trained or paused.
         self._passed: set[str] = set()
+        #: Whether it has backed off since it last trained, so that the log says it only once.
+        self._has_backed_off = False
         self._uploads = Uploads(worker.threads)
         if worker.standby:
             make_trainer = partial(worker.standby.load, make_trainer, worker.simulate_devices)
@@ -114,6 +116,7 @@ class Slot:
             self._ack(done)
             return
         self._passed.clear()
+        self._has_backed_off = False
         turn = SlotTurn(assignment, delivery, self._begin_span(delivery))
         with self._forgotten_on_error(turn):
             is_handed_over = self._work_on(turn)
@@ -148,7 +151,9 @@ class Slot:
         Otherwise, two workers could each keep getting the turn that only the other can train.
         """
         self._worker.shutdown.submit(passed_turn(assignment, self._worker.worker_id))
-        if must_back_off := self._news.must_back_off(assignment):
+        must_back_off = self._news.must_back_off(assignment)
+        if must_back_off and not self._has_backed_off:
+            self._has_backed_off = True
             _log.info(
                 "this worker takes no turns for a while, because other workers finish a round "
                 "sooner without it, or have trained the clients that failed here",
