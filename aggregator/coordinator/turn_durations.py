@@ -29,6 +29,8 @@ _LEAST_S = 0.01
 #: To take a turn from a worker, others must beat it by this share of their time, and by seconds.
 _LEAD_SHARE = 0.1
 _LEAD_S = 1.0
+#: A worker that loses a race never tells its time. It is taken to be this multiple of its try.
+_UNFINISHED = 1.3
 #: A worker that sits rounds out is tried again after the time of so many of its turns.
 _RETRY_TURNS = 20
 
@@ -81,7 +83,7 @@ class TurnDurations:
             known_s, overhead_s = (
                 (last[-1].seconds(work.value), last[-1].overhead_s) if last else (0, 0)
             )
-            times[worker] = max(at_least_s, known_s) - overhead_s, overhead_s
+            times[worker] = max(_UNFINISHED * at_least_s, known_s) - overhead_s, overhead_s
         for worker, (train_s, overhead_s) in times.items():
             log_s = log(max(train_s, _LEAST_S))
             before = self._last.pop(worker, [])[-1:]

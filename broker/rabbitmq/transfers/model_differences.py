@@ -107,7 +107,8 @@ def differences_after(base: BaseLevels | None, notice: Envelope) -> list[Parts]:
     """Returns the places of the differences from this base to the notice's model, if it has any."""
     needed: list[Parts] = []
     for digits, name, *numbers in reversed(_PLACE.findall(str(notice.headers.get(CHAIN, "")))):
-        needed.insert(0, Parts(name, *map(int, numbers)))
+        size, offset, length = map(int, numbers)
+        needed.insert(0, Parts(name, size, offset, length))
         if base and base.sha256.startswith(digits):
             return needed
     return []
@@ -143,7 +144,7 @@ def _xor(tensors: Tensors, base: Tensors | None) -> Tensors:
     changed = {}
     for name, array in tensors.items():
         new, old = (np.frombuffer(raw_bytes(one), np.uint8) for one in (array, base[name]))
-        changed[name] = np.frombuffer(memoryview(new ^ old).toreadonly(), array.dtype).reshape(
+        changed[name] = np.frombuffer((new ^ old).data.toreadonly(), array.dtype).reshape(
             array.shape
         )
     return changed
