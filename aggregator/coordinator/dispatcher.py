@@ -379,7 +379,11 @@ class Dispatcher:
                 continue
             turn, _ = self._turns.open[name]
             record = self._record_of(turn, now)
-            is_taken = record.attempts and (self.adds_noise or not unsent.needs_other_worker)
+            is_taken = record.attempts and (
+                self.adds_noise
+                or not unsent.needs_other_worker
+                or self._workers.able(now) <= {*record.failed_on, *record.attempts}  # all pass
+            )
             if is_taken or now < unsent.not_before or self._must_wait(name, now):
                 continue
             only_for = None
