@@ -78,18 +78,17 @@ def speed():
         trainings = {task: of_fluffle(task, network) for task in ("Torch", "Keras")}
         trainings |= {f"Opacus, {mode}": of_opacus(mode, network) for mode in MODES}
         seconds = {name: [] for name in trainings}
-        for turn in range(6):
+        for turn in range(8):
             for name, train in trainings.items():
-                before = time.process_time(), time.perf_counter()
+                before = time.process_time()
                 train(turn)
-                seconds[name].append(
-                    np.subtract((time.process_time(), time.perf_counter()), before)
-                )
+                seconds[name].append(time.process_time() - before)
         for name, (_, *warm) in seconds.items():
-            cpu, wall = np.transpose(warm) / STEPS * 1000
+            ratios = np.divide(warm, seconds["Opacus, ghost"][1:])
             print(
-                f"{network}, {name}: a step takes {np.median(cpu):.1f} ms of CPU "
-                f"({cpu.min():.1f} to {cpu.max():.1f}), and {np.median(wall):.1f} ms in all"
+                f"{network}, {name}: {np.median(warm) / STEPS * 1000:.1f} ms of CPU for a step, "
+                f"{np.median(ratios):.2f} times that of Opacus's ghost clipping "
+                f"({ratios.min():.2f} to {ratios.max():.2f})"
             )
 
 
