@@ -17,7 +17,8 @@ and rises slowly, so that the momentum can overshoot by little more than the mod
 of FedAvg. For this reason, clients can train from the very model that is measured and exported.
 When a step turns back, there is no momentum, and the limit begins at 0 again. But late in a run,
 noise turns many single steps while the model still has far to go. So the straighter the model's
-path was in the last half of the run, the more a step must turn.
+path was in the last half of the run, the further a step may turn. This does not hold if the steps
+usually turn back, because the momentum then only amplifies the noise of a few sampled clients.
 
 A quorum or a deadline that the experiment sets can make a version before all clients had their
 time. It is the model with which the round would end if no further update came. The round then goes
@@ -90,6 +91,9 @@ class Numbers:
     turnout: float = 0.0
     usual_turnout: float = 0.0
     divisor: float = 0.0
+    #: The usual cosine between D and the last round's way, before this round and with it.
+    last_cosine: float = 0.0
+    cosine: float = 0.0
 
 
 class Mean(NamedTuple):
@@ -177,6 +181,7 @@ class Round:
                 beta=numbers.beta,
                 last_run=numbers.run,
                 last_length=math.sqrt(dot(step, step)),
+                last_cosine=numbers.cosine,
                 usual_turnout=_usual(numbers.usual_turnout, numbers.turnout),
             )
             last_start, start, step = start, trajectory.points[-1], 0 * step
@@ -204,30 +209,31 @@ class Round:
     def following(self, state: State, mean: Mean, rate: float, numbers: Numbers) -> State:
         """Returns the state of the next version. numbers: those of the round with this buffer."""
         step = rate * mean.sample + mean.carried * self.step
-        beta, run = self._momentum(
+        beta, run, cosine = self._momentum(
             step, mean.share, STATISTICS_RISE if _has_statistics(state) else 1.0
         )
         beta *= 0.0 if numbers.drops_momentum else mean.trust
         optimizer = _Nesterov(self.is_split, rate, beta, numbers.beta, self.is_new, mean.carried)
         state = server_step(state, optimizer, mean.delta, mean.value, exact=mean.exact)
-        state[_NUMBERS] = np.array(astuple(replace(numbers, beta=beta, run=run)))
+        state[_NUMBERS] = np.array(astuple(replace(numbers, beta=beta, run=run, cosine=cosine)))
         state[_SAMPLES] = np.array([self.last_start, self.start, step])
         return state | self.trajectory.continued_to(model_of(state)).state
 
-    def _momentum(self, step: Sum, share: float, rise: float) -> tuple[float, float]:
-        """Returns beta, and for how many rounds the steps have not turned back."""
+    def _momentum(self, step: Sum, share: float, rise: float) -> tuple[float, float, float]:
+        """Returns beta, and ``run`` and ``cosine`` as in ``Numbers``."""
         numbers = self.numbers
         way = self.start - self.last_start
         length = math.sqrt(dot(step, step))
         lengths = length * math.sqrt(dot(way, way))
         if not (0 < lengths < math.inf and numbers.last_length):
-            return 0.0, 0.0
+            return 0.0, 0.0, 0.0
         cosine = dot(step, way) / lengths
-        goes_on = min(1.0, max(0.0, SIDEWAYS + TURN * (cosine + self._drift())))
+        usual = numbers.last_cosine + (cosine - numbers.last_cosine) / USUAL_ROUNDS
+        goes_on = _goes_on(cosine + _goes_on(usual) * self._drift())
         run = min(len(MOST_MOMENTUM) - 1, goes_on * (numbers.last_run + rise))
         most = MOST_MOMENTUM[round(run)]
         ahead = length * max(0.0, 1 - share * (1 - cosine))
-        return goes_on * min(most, FOLLOW_UP * ahead / numbers.last_length), run
+        return goes_on * min(most, FOLLOW_UP * ahead / numbers.last_length), run, usual
 
     def _drift(self) -> float:
         """Returns the cosine between the last two quarters of the path, if they go on."""
@@ -235,6 +241,10 @@ class Round:
             return 0.0
         cosine = self.trajectory.cosine(float(self.trajectory.versions[-1]) / 4)
         return max(0.0, cosine or 0.0)
+
+
+def _goes_on(cosine: float) -> float:
+    return min(1.0, max(0.0, SIDEWAYS + TURN * cosine))
 
 
 def _has_statistics(state: State) -> bool:
