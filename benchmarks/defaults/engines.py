@@ -2,7 +2,7 @@
 
     python benchmarks/defaults/engines.py [keras] [torch] [pretrained] [KEY=VALUE …]
 
-The keys are only for the default's runs, such as running_statistics=all. The last two models need
+The keys are only for the default's runs, such as seed=1. The last two models need
 PyTorch, and the pretrained one a download from Hugging Face.
 """
 

@@ -92,6 +92,13 @@ def result(run: fl.Run) -> str:
     return f"{curve(run).iloc[-1]:.1f}"
 
 
+def result_after(run: fl.Run, updates: int) -> str:
+    """Returns the result of the version whose number of updates is nearest to this one."""
+    totals = run.history.set_index("time_s")["updates_total"]
+    found = curve(run)
+    return f"{found[(totals[found.index] - updates).abs().idxmin()]:.1f}"
+
+
 def sooner(run: fl.Run, rounds: fl.Run) -> str:
     """Returns how many times sooner the run has the result that rounds have at half time."""
     target = curve(rounds).iloc[ROUNDS // 2] - 0.1
@@ -127,8 +134,10 @@ def simulated() -> None:
     for case in CASES:
         rounds = case.rounds()
         equal = case.run("equal")
-        unequal = case.run("unequal", devices=UNEQUAL)
-        results = " | ".join(map(result, (rounds, equal, unequal)))
+        # A round without its stragglers has at least half of the updates.
+        unequal = case.run("unequal", devices=UNEQUAL, versions=2 * ROUNDS, every_updates=1)
+        ends = result(rounds), result(equal), result_after(unequal, ROUNDS * case.clients)
+        results = " | ".join(ends)
         print(f"| {case} | {results} | {sooner(unequal, rounds)} |", flush=True)
 
 

@@ -37,7 +37,7 @@ class Case:
     clients: int
     devices: dict
     rounds: int
-    #: The default ends early if it has used this many times the updates of the rounds.
+    #: The default ends early if it has made this many times the versions of the rounds.
     most_work: int = 10
     #: How many clients train at the same time. Default: all.
     at_once: int | None = None
