@@ -86,6 +86,10 @@ class EarlyStopping:
             )
         return None
 
+    def has_chosen(self, newest: Evaluation | None) -> bool:
+        """Returns whether the results have passed their best, or have ended the run."""
+        return self._waited > 0 or bool(newest and self.reason(newest.version, newest.metrics))
+
     def decides_on_test(self, evaluation: Evaluation) -> bool:
         """Returns whether test metrics decide when the run ends. This is the case if evaluations
         can end the run, and this evaluation has no validation metrics.

@@ -2,9 +2,13 @@
 
 Sites measure different versions at different times. A mean over only those that were quick would
 rise whenever a difficult site is late. So a version gets its mean when all sites have reached it,
-and every site that has shared is in the mean, with its newest result up to this version. A
-site that is more than ``LAG`` versions behind is not waited for, and neither is an absent one that
-has shared nothing. All sites have the same weight. A site that withdraws leaves the mean.
+and each site is in the mean with its newest result up to this version. A site that is more than
+``LAG`` versions behind is not waited for, and neither is an absent one that has shared nothing.
+All sites have the same weight.
+
+An outdated result is in no mean. If its site is only slow, the version gets no mean, because each
+change of the sites ends the search for the best version. Any other site leaves the mean until it
+measures again, like one that withdraws. The last version's mean has only results of this version.
 
 The mean of the sites' AUCs is not the AUC of all their examples, so it gets another name. The
 AUC of all examples is there only if every site in the mean has sent bins of its scores.
@@ -31,8 +35,17 @@ from fluffle.schemas.wire.field_types import MAX_METRICS
 LAG = 8
 #: How many results of each site a mean can need.
 REMEMBERED = LAG + 2
+#: A slow site leaves the mean if there was none for so many lifetimes of a result.
+_LONGEST_GAP = 8
 #: Changes the yardstick, since the AUC of all examples cannot be compared with a mean of AUCs.
 _WITH_AUC = "+auc"
+
+
+def lifetime(sites: int) -> int:
+    """Returns after how many versions a result is outdated. Many sites may take turns, each with a
+    version of its own.
+    """
+    return max(LAG, 2 * sites)
 
 
 class SiteMeans:
@@ -40,6 +53,7 @@ class SiteMeans:
 
     def __init__(self, sites: Sequence[str], checkpoint: ResumeState) -> None:
         self._sites = sites
+        self._lifetime = lifetime(len(sites))
         #: For each site that shares metrics: its newest metrics, by version.
         self._results = checkpoint.site_results
         self._bins = checkpoint.site_bins
@@ -93,15 +107,38 @@ class SiteMeans:
         update. A site shares its metrics before its update, or not at all. is_last: whether the run
         ends with ``newest``, from which no site trains. absent: the sites that take no part now.
         """
-        is_complete = is_last and self.have_measured(newest)
-        reached = newest if is_complete else self._reached_by_all(newest, trained, absent)
-        if reached <= self._averaged:
-            return None
+        if is_last and self.have_measured(newest) and not self._used_up:
+            return self.last_mean(run, newest)
+        reached = min(self._reached_by_all(newest, trained, absent), newest - is_last)
         usable = {
             site: max(versions)
             for site, results in self._results.items()
             if (versions := [version for version in results if version <= reached])
         }
+        version = max(usable.values(), default=-1)
+        outdated = {site: own for site, own in usable.items() if own < version - self._lifetime}
+        is_one_slow = any(
+            own >= max(self._averaged - self._lifetime, trained.get(site, -1))
+            for site, own in outdated.items()
+            if site not in absent and site not in self._used_up
+        )
+        if is_one_slow and version <= self._averaged + _LONGEST_GAP * self._lifetime:
+            return None
+        return self._mean_of(run, {site: usable[site] for site in usable if site not in outdated})
+
+    def last_mean(self, run: RunStamp, last: int, worker: str | None = None) -> Evaluation | None:
+        """Returns the mean of the sites that have measured the last version, unless it has one.
+
+        worker: a recent mean with this ``worker`` must not be followed by one of other sites.
+        """
+        usable = {site: last for site, results in self._results.items() if last in results}
+        is_recent = self._averaged >= last - self._lifetime
+        if is_recent and worker not in (None, mean_of(usable), mean_of([*usable, _WITH_AUC])):
+            return None
+        return self._mean_of(run, usable)
+
+    def _mean_of(self, run: RunStamp, usable: Mapping[str, int]) -> Evaluation | None:
+        """usable: the version of each site's result. Each version gets only one mean."""
         version = max(usable.values(), default=-1)
         if version <= self._averaged:
             return None

@@ -39,6 +39,13 @@ def test_status_has_a_row_for_each_site_and_names_the_far_one(run: SiteFederatio
     assert f"south: {FAR}" in words
 
 
+def test_the_mean_in_the_table_leaves_out_an_outdated_result(run: SiteFederation) -> None:
+    for _ in range(9):
+        run.train("quiet")
+    run.share("north", accuracy=0.99, loss=0.01)
+    assert "mean of 1 of 3 sites 99.00% 0.01" in " ".join(fluffle("status", run.folder)[1].split())
+
+
 def test_prometheus_has_series_only_of_sites_that_share(run: SiteFederation) -> None:
     AggregatorMetrics(registry := new_registry(), run.folder)
     text = generate_latest(registry).decode()

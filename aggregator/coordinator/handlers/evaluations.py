@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Generator
+from collections.abc import Generator, Iterator
 
 from fluffle.aggregator.coordinator.admission import (
     EVALUATION_CHECKS,
@@ -89,10 +89,23 @@ class EvaluationHandler:
             return False
         return last.has_test or last.diverged is not None
 
+    def close(self) -> Iterator[Effect]:
+        """Give the last version the mean of those sites that have measured it in time."""
+        if self._has_evaluator():
+            return
+        # A mean of other sites would replace the best version with the last one.
+        kept = self.stopping.yardstick if self.stopping.has_chosen(self.newest) else None
+        if mean := self.site_means.last_mean(self._run.stamp, self._run.version, kept):
+            yield self._record(mean)
+
+    def _has_evaluator(self) -> bool:
+        every_updates = self._run.experiment.evaluation.every_updates
+        return bool(every_updates) and self.stopping.yardstick == EVALUATOR
+
     def _next_mean(self) -> Evaluation | None:
         """Returns the sites' new mean, if there is one and no evaluator measures the run."""
         run = self._run
-        if run.experiment.evaluation.every_updates and self.stopping.yardstick == EVALUATOR:
+        if self._has_evaluator():
             return None
         is_last = run.phase != "running"
         trained = self._admission.residents

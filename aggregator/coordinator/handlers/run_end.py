@@ -118,5 +118,6 @@ class RunEnd:
         return evaluations.has_final_results()
 
     def _complete(self) -> Iterator[Effect]:
+        yield from self._evaluations.close()
         self._run.phase = "done"
         yield Finish(*self._reason, self._run.buffer.abandon(), self._run.turns.unfinished)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Mapping, Sequence
 
-from fluffle.aggregator.coordinator.site_metric_means import mean
+from fluffle.aggregator.coordinator.site_metric_means import lifetime, mean
 from fluffle.aggregator.ledger.facts.sites import Site
 from fluffle.monitor.stall_diagnosis import why_rejected
 from fluffle.schemas.metrics.criterion import metric_text
@@ -16,7 +16,7 @@ _COLUMNS = 4
 
 
 def site_table(sites: Sequence[Site]) -> PrintedTable | None:
-    """Returns a row for each site, and a row with the mean of their newest metrics; None if no site
+    """Returns a row for each site, and a row with the mean of their recent metrics; None if no site
     shares metrics.
     """
     shared = [site.metrics for site in sites if site.metrics]
@@ -30,8 +30,12 @@ def site_table(sites: Sequence[Site]) -> PrintedTable | None:
         version = "not shared" if site.evaluated_version is None else str(site.evaluated_version)
         held_out = f"{site.held_out:,}" if site.held_out else "–"
         rows.append([site.label, version, held_out, *_cells(site.metrics, names)])
-    staying = [site.metrics for site in sites if site.metrics and not site.withdrawn]
-    rows.append(["mean of sites", "", "", *_cells(mean(staying), names)])
+    staying = [site for site in sites if site.metrics and not site.withdrawn]
+    oldest = max((site.evaluated_version or 0 for site in staying), default=0)
+    oldest -= lifetime(len(sites))
+    recent = [site.metrics for site in staying if (site.evaluated_version or 0) >= oldest]
+    which = "sites" if len(recent) == len(staying) else f"{len(recent)} of {len(staying)} sites"
+    rows.append([f"mean of {which}", "", "", *_cells(mean(recent), names)])
     return PrintedTable.from_rows(["site", "version", "held out", *names], rows)
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -110,19 +111,51 @@ def test_a_mean_waits_for_the_slow_site_and_its_version_still_has_weights(tmp_pa
     assert best(run) == 1
 
 
-def test_a_site_that_has_gone_stays_in_the_mean_and_delays_the_end_only_for_a_while(
+def means(run: SiteFederation) -> dict[int, dict[str, float]]:
+    with open_ledger(run.folder) as ledger:
+        rows = ledger.query("SELECT version, metrics FROM evaluations")
+    return {version: json.loads(metrics) for version, metrics in rows}
+
+
+@pytest.mark.parametrize("last", [3, LAG + 4])
+@pytest.mark.parametrize("how", ["killed", "left", "back", "used up", "trains only"])
+def test_no_mean_has_an_outdated_result_and_the_last_one_is_of_the_last_version(
+    tmp_path: Path, how: str, last: int
+) -> None:
+    run = sites(tmp_path, experiment={"versions": last}, evaluation={"every_updates": 0})
+    run.share("b", loss=100.0)
+    if how in ("left", "back"):
+        run.tell("b", "left")
+    for version in range(last):
+        run.share("a", loss=100.0 - version)
+        if how == "back" and version == last - 1:
+            run.share("b", version - 1, loss=101.0 - version)
+        headers = {NO_EVALUATIONS: 1} if how == "used up" else {}
+        run.train("b" if how in ("used up", "trains only") else "a", **headers)
+    run.share("a", loss=100.0 - last)
+    run.wait(FINAL_WAIT_S)
+    assert (run.service.outcome, best(run)) == ("finished", last)
+    assert (now(run).evaluated_version, now(run).metrics) == (last, {"loss": 100.0 - last})
+    assert all(one["loss"] - (100 - version) <= LAG / 2 for version, one in means(run).items())
+    if how != "killed" and last > LAG:  # the run knows that no result will come
+        assert means(run)[LAG + 1] == {"loss": 100.0 - (LAG + 1)}
+
+
+def test_a_slow_site_stays_in_the_means_and_its_missing_last_result_keeps_the_best_version(
     tmp_path: Path,
 ) -> None:
-    run = sites(tmp_path, experiment={"versions": 12, "target_accuracy": 0.9})
-    measure(run, b=0.45)
-    for _ in range(12):
+    pace = LAG + 3
+    run = sites(tmp_path, experiment={"versions": 2 * pace + 2, "target_accuracy": 0.9})
+    for version in range(2 * pace + 2):
         measure(run, a=0.95)
         run.train("a")
+        if version % pace == 0:
+            run.share("b", version, accuracy=0.45 if version == pace else 0.25)
     measure(run, a=0.95)
-    assert (now(run).evaluated_version, now(run).metrics) == (12, {"accuracy": pytest.approx(0.7)})
-    assert run.service.outcome is None
     run.wait(FINAL_WAIT_S)
-    assert now(run).detail == "12 versions made"
+    assert (run.service.outcome, best(run)) == ("finished", pace)
+    assert {0, pace, 2 * pace} <= means(run).keys()
+    assert max(one["accuracy"] for one in means(run).values()) == pytest.approx(0.7)
 
 
 def test_a_site_that_shares_nothing_holds_nothing_up(tmp_path: Path) -> None:
