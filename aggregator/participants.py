@@ -21,6 +21,7 @@ from fluffle.aggregator.coordinator.effects import (
     RecordNewData,
 )
 from fluffle.aggregator.ledger.experiment_and_environment import MAX_DEVICE_NAME, record_device
+from fluffle.aggregator.ledger.facts.failed_evaluations import FailedEvaluations
 from fluffle.aggregator.ledger.facts.site_verdicts import newest_verdicts
 from fluffle.aggregator.ledger.writer import Ledger
 from fluffle.aggregator.machine_log import MachineLog
@@ -62,6 +63,8 @@ from fluffle.schemas.wire.verdict_headers import (
 _log = logging.getLogger(__name__)
 
 _RECENT_LOSSES = 100
+#: The most characters of an evaluator's error that are kept.
+_REASON = 300
 
 #: In this number of seconds, the log shows only the first lines of a kind.
 LOGGED_EVERY_S = 600.0
@@ -75,6 +78,7 @@ class Participants(Observer):
     ) -> None:
         experiment = coordinator.experiment
         self.presence = Presence(run.now, coordinator.workers.is_silent, {*experiment.residents})
+        self.presence.failed_evaluations = FailedEvaluations.of(ledger)
         other_sites = chain(*ledger.departures().values(), experiment.validators)
         self.senders = SenderPermissions(experiment, other_sites, port.is_site, port.user)
         #: The headers that name the run's task. They travel with each plan.
@@ -195,7 +199,11 @@ class Participants(Observer):
             if self.senders.may_speak_for(None, envelope.user_id):
                 self._coordinator.on_evaluator()
                 self.presence.evaluator_heard_at = self._clock()
-                if event.version is not None:
+                if event.version is not None and event.reason is not None:
+                    self.presence.failed_evaluations = self._ledger.record_failed_evaluation(
+                        event.version, printable(event.reason, _REASON)
+                    )
+                elif event.version is not None:
                     self._ledger.record_announcement(event.worker, event.version)
             return []
         if CRASHED in envelope.headers and self._is_from_pooled_worker(event, envelope.user_id):

@@ -362,7 +362,7 @@ class Event(Message):
 
     #: unable: this worker cannot take part, and ``reason`` says why.
     #: left, with a ``reason``: it stands by, and may join again.
-    #: evaluating: an evaluator begins to measure ``version``.
+    #: evaluating: an evaluator begins to measure ``version``. With a ``reason``: it has failed to.
     #: new_data: a site has read the rows of ``data_edition``, and has not trained on them yet.
     kind: Literal["joined", "training", "left", "unable", "evaluating", "new_data"]
     worker: Name

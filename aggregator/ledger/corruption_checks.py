@@ -17,6 +17,7 @@ from typing import TypeVar
 
 from pydantic import ValidationError
 
+from fluffle.aggregator.ledger.facts.failed_evaluations import FAILED_EVALUATIONS, FailedEvaluations
 from fluffle.aggregator.ledger.reader import (
     LEDGER,
     DamagedLedger,
@@ -74,6 +75,7 @@ _LATER: Mapping[str, Callable[[str], object]] = {
     "arithmetic": _check_json_list,
     "announced": _check_json_list,
     "best": _check_best_record,
+    FAILED_EVALUATIONS: FailedEvaluations.model_validate_json,
 }
 
 
@@ -161,7 +163,9 @@ def _wrong_meta(meta: Mapping[str, object], file: Path) -> str | None:
                 raise TypeError(key)
             read(value)
         except ValidationError as error:
-            raise UnknownExperiment(file, error) from error
+            if key == "experiment":
+                raise UnknownExperiment(file, error) from error
+            return f"{key} is invalid"
         except (TypeError, ValueError):
             return f"{key} is missing or invalid"
     return None

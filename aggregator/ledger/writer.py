@@ -26,6 +26,7 @@ from fluffle.aggregator.coordinator.effects import (
 from fluffle.aggregator.ledger.change_capture import Replicator
 from fluffle.aggregator.ledger.client_states import StateKey, delete_other_states, insert_states
 from fluffle.aggregator.ledger.earlier import FIRST_FORMULA, FORMULA_SINCE
+from fluffle.aggregator.ledger.facts.failed_evaluations import FAILED_EVALUATIONS, FailedEvaluations
 from fluffle.aggregator.ledger.facts.totals import Traffic
 from fluffle.aggregator.ledger.machine_records import Faults, Stay, write_workers
 from fluffle.aggregator.ledger.pruning import prune
@@ -409,6 +410,14 @@ class Ledger(RunEntry):
         if (announced := with_announcement(self, evaluator, version)) is not None:
             with self._transaction():
                 self._set(**{ANNOUNCED: announced})
+
+    def record_failed_evaluation(self, version: int, reason: str) -> FailedEvaluations:
+        """Record that an evaluator could not measure this version. Returns all such failures."""
+        with self._transaction():
+            times = FailedEvaluations.of(self).times + 1
+            failed = FailedEvaluations(times=times, version=version, reason=reason)
+            self._set(**{FAILED_EVALUATIONS: failed.model_dump_json()})
+        return failed
 
     def record_evaluation(
         self, evaluation: Evaluation, elapsed_s: float, heard: bool = False

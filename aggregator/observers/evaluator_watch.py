@@ -7,6 +7,7 @@ from math import inf
 
 from fluffle.aggregator.coordinator.coordinator import Coordinator
 from fluffle.aggregator.coordinator.effects import Effect, RecordEvaluation
+from fluffle.aggregator.coordinator.timers import FINAL_WAIT_S
 from fluffle.aggregator.observers.base import Observer
 from fluffle.aggregator.observers.presence import Presence
 from fluffle.schemas.hang_timeout import DISPLAY_WARNING_S, hang_timeout_s
@@ -56,6 +57,16 @@ class EvaluatorWatch(Observer):
 
     def sentence(self) -> str:
         """Returns what is missing, and the remedy; "" if no evaluation is overdue."""
+        coordinator = self._coordinator
+        failed = self._presence.failed_evaluations
+        if failed.times and (failed.version, "finishing") == (
+            coordinator.version,
+            coordinator.phase,
+        ):
+            return (
+                f"The training is over. The run waits up to {FINAL_WAIT_S:.0f} s for an evaluator "
+                "that can measure its last version."
+            )
         announced_at = self._presence.evaluator_heard_at
         has_begun = announced_at > self._measured_at
         since = max(self._due_since, announced_at)

@@ -149,6 +149,7 @@ class StatusObserver(Observer):
             longest_pause_s=self.troubles.longest_pause_s,
             missing_sites=self.waits.sentences()[:400],
             missing_evaluator=self.evaluator.sentence() if self._run.clock == "real" else "",
+            failed_evaluations=presence.failed_evaluations.sentence()[:400],
             rests=coordinator.rest.since is not None,
             busy=self.troubles.busy,
             slow_link=self._slow_link()[:400],

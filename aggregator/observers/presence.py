@@ -11,6 +11,7 @@ import time
 from collections.abc import Callable, Container, Mapping
 from itertools import islice
 
+from fluffle.aggregator.ledger.facts.failed_evaluations import FailedEvaluations
 from fluffle.aggregator.observers.slow_links import SlowLinks
 from fluffle.schemas import Event
 from fluffle.schemas.codec import one_line
@@ -59,6 +60,7 @@ class Presence:
         #: The same for each present worker, and for any evaluator, by ``clock``.
         self._heard: dict[str, float] = {}
         self.evaluator_heard_at = -math.inf
+        self.failed_evaluations = FailedEvaluations()
         #: For each worker that cannot take part: the reason.
         self._unable: dict[str, str] = {}
         #: The workers that have stood by.

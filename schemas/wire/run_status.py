@@ -134,6 +134,8 @@ class RunStatus(_Part):
     missing_sites: _Text = ""
     #: What to do if an evaluation is overdue.
     missing_evaluator: _Text = ""
+    #: A sentence about the evaluations that have failed.
+    failed_evaluations: _Text = ""
     #: Whether an endless run rests, because no site has new data.
     rests: bool = False
     #: Who spends most of its time on transfers, and the key that helps.

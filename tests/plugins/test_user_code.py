@@ -22,6 +22,7 @@ from fluffle.schemas import (
     ClientFailed,
     ClientUpdate,
     Evaluation,
+    Event,
     Experiment,
     GlobalModel,
     Plan,
@@ -231,6 +232,14 @@ def evaluate(trainer: UsersTrainer, stay: bool) -> tuple[list[Evaluation], list[
     finally:
         logger.removeHandler(heard)
         logger.setLevel(logging.NOTSET)
+    # The aggregator hears of each failure, too.
+    with broker.changed:
+        received = [one.message() for one in iter(broker.take_event, None)]
+    events = [one for one in received if isinstance(one, Event)]
+    failed = [
+        f"version {one.version} was not evaluated: {one.reason}" for one in events if one.reason
+    ]
+    assert failed == [line for line in said if "was not evaluated" in line]
     return sent, said
 
 

@@ -202,6 +202,13 @@ class EvaluatorService(Service):
             event = Event(run=model.run, kind="evaluating", worker=self._id, version=model.version)
             self._port.emit(Envelope.of(event))
 
+    def _report_failure(self, model: GlobalModel, why: str) -> None:
+        """Tell the aggregator, because nobody may read this machine's log."""
+        event = Event(
+            run=model.run, kind="evaluating", worker=self._id, version=model.version, reason=why
+        )
+        self._port.emit(Envelope.of(event))
+
     def _initialise(self, model: GlobalModel) -> None:
         """Build version 0 for a run that has only sites. A run without pooled clients
         has no worker that could build version 0.
@@ -237,6 +244,8 @@ class EvaluatorService(Service):
             reraise_if_fatal(error)
             if isinstance(error, OtherTask):
                 report_cannot_join(self._port, model.run, self._id, describe(error))
+            if not stop():
+                self._report_failure(model, describe(error))
             if not (self._stay or self._has_evaluated or stop()):
                 raise
             show_once(error)

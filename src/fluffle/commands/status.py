@@ -71,6 +71,7 @@ def folder_status(folder: Path) -> dict[str, Any]:
     from fluffle.aggregator.ledger.run_life import Recorded, life_in
     from fluffle.aggregator.ledger.view import machine_facts, open_ledger, read_run_facts
     from fluffle.monitor.decline_warning import decline_warning
+    from fluffle.monitor.evaluation_warnings import evaluation_warnings
     from fluffle.monitor.stall_diagnosis import why_no_progress, why_no_room, why_rejected
 
     with open_ledger(folder) as ledger:
@@ -79,6 +80,7 @@ def folder_status(folder: Path) -> dict[str, Any]:
         life = life_in(folder, Recorded.of(ledger))
         best = ledger.best()
         decline = decline_of(ledger)
+        unmeasured = evaluation_warnings(ledger)
         small = small_versions(ledger)
         machines = machine_facts(ledger)
         metrics = now.of_model
@@ -104,6 +106,7 @@ def folder_status(folder: Path) -> dict[str, Any]:
         or why_no_progress(life)
         or why_rejected(now.counted, now.rejected),
         "missing_evaluator": live.missing_evaluator if live else "",
+        "evaluation_warnings": unmeasured,
         "of_versions": now.experiment.experiment.versions,
         "made_at": now.made_at,
         "updates_counted": now.counted,
@@ -173,6 +176,7 @@ def broker_status(url: str, federation: str) -> dict[str, Any]:
             "slow_link": live.slow_link,
             "waits": why_no_progress(life),
             "missing_evaluator": present.missing_evaluator if present else "",
+            "failed_evaluations": live.failed_evaluations,
         },
     }
 
@@ -200,6 +204,7 @@ def _print_run(console: Console, run: dict[str, Any]) -> None:
     lines = [
         ("run", f"{run['run_id']}: {'silent' if run['is_silent'] else status_text(run)}"),
         ("waits", run["waits"] or None),
+        *[("evaluation", text) for text in run["evaluation_warnings"]],
         ("evaluator", run["missing_evaluator"] or None),
         ("version", f"{version}, made {_ago(run['made_at'])}"),
         ("updates", f"{run['updates_counted']} counted, {rejected}"),
@@ -257,6 +262,7 @@ def _print_broker(console: Console, broker: dict[str, Any]) -> None:
             ("run", f"{live['run_id']}: {'silent' if live['is_silent'] else live['status']}")
         )
         state += [("waits", live["waits"])] if live["waits"] else []
+        state.append(("evaluation", live["failed_evaluations"] or None))
         state.append(("evaluator", live["missing_evaluator"] or None))
         where = version_text(live["version"], live["of_versions"])
         state.append(("version", f"{where}, reported {_ago(live['at'])} by host {live['host']}"))

@@ -8,6 +8,7 @@ from typing import Any
 
 from fluffle.aggregator.ledger.facts.result import lost_best_warning
 from fluffle.base.command_lines import shell_command
+from fluffle.monitor.evaluation_warnings import missing_test_text
 from fluffle.worker.engines.model_files import saved_model
 
 
@@ -25,8 +26,7 @@ def result_rows(summary: Mapping[str, Any], folder: Path) -> list[tuple[str, str
         summary["versions"], summary["result_version"], summary["evaluated_version"]
     )
     if summary["lacks_test"]:
-        command = shell_command("export", folder)
-        rows.append(("test results", f"missing. Where the task can run, this adds them: {command}"))
+        rows.append(("test results", missing_test_text(folder)))
     if summary["lost_best"] is not None:
         rows.append(("warning", lost_best_warning(summary["lost_best"])))
     return rows

@@ -183,7 +183,7 @@ def losses(runs: list[RunData]) -> Figure:
 
 
 def _lost(run: RunData) -> Counter[str]:
-    named = Counter({"dropouts": run.dropouts})
+    named = Counter({"dropouts": run.dropouts, "failed evaluations": run.failed_evaluations})
     if run.turns is not None:
         named["lost by a simulated device"] = int((run.turns.outcome == "lost").sum())
     named |= {f"rejected: {reason}": count for reason, count in run.rejected.items()}

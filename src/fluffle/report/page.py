@@ -225,6 +225,7 @@ def _render(
         interactive=INTERACTIVE if interactive else "",
         unfinished=unfinished,
         without_leader=[run for run in runs if run.without_leader],
+        unmeasured=[(run.label, text) for run in runs for text in run.evaluation_warnings],
         warnings=warnings,
         studies=studies,
         sites=[(run, table) for run in by_site if (table := site_table(run.sites))],

@@ -18,6 +18,7 @@ from fluffle.aggregator.ledger.client_rows import stored_names
 from fluffle.aggregator.ledger.corruption_checks import read_each_run
 from fluffle.aggregator.ledger.facts import totals
 from fluffle.aggregator.ledger.facts.epsilon import epsilons, privacy_of
+from fluffle.aggregator.ledger.facts.failed_evaluations import FailedEvaluations
 from fluffle.aggregator.ledger.facts.history import training_metrics
 from fluffle.aggregator.ledger.facts.link_limit import link_advice
 from fluffle.aggregator.ledger.facts.machines import Machine, machines
@@ -31,6 +32,7 @@ from fluffle.aggregator.ledger.run_life import Recorded, life_in
 from fluffle.aggregator.ledger.site_results import SiteResult
 from fluffle.aggregator.ledger.view import newest_versions, open_ledger, read_run_facts, updates
 from fluffle.monitor.decline_warning import decline_warning
+from fluffle.monitor.evaluation_warnings import evaluation_warnings
 from fluffle.monitor.stall_diagnosis import why_nobody_leads
 from fluffle.report.setting_names import names_of
 from fluffle.results.baselines import Baselines, baselines_of
@@ -208,6 +210,9 @@ class RunData:
     diverged_at: int | None = None
     #: What has become of the aggregator of an unfinished run, and how the run continues.
     without_leader: str = ""
+    #: The number of evaluations that have failed, and texts about what was not measured.
+    failed_evaluations: int = 0
+    evaluation_warnings: Sequence[str] = ()
 
     @property
     def measured_on(self) -> str:
@@ -278,6 +283,8 @@ def read_run(folder: Path, label: str, by_client: bool = False) -> RunData:
             status=life.word,
             diverged_at=now.diverged_at,
             without_leader=why_nobody_leads(life),
+            failed_evaluations=FailedEvaluations.of(ledger).times,
+            evaluation_warnings=evaluation_warnings(ledger),
             detail=now.detail,
             virtual=now.virtual,
             experiment=now.experiment,

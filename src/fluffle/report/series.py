@@ -131,6 +131,7 @@ def merge_seeds(series: Series) -> RunData:
         label=series.label,
         updates=updates,
         dropouts=sum(run.dropouts for run in series.runs),
+        failed_evaluations=sum(run.failed_evaluations for run in series.runs),
         rejected=sum((run.rejected for run in series.runs), Counter()),
         failures=sum((run.failures for run in series.runs), Counter()),
     )

@@ -79,7 +79,7 @@ class BrokerReader:
         """Returns the federation's last state, in the form for the page."""
         with self._lock:
             live = self._snapshot
-            said = [self._broker["why"], *self._missing()]
+            said = [live and live.failed_evaluations, self._broker["why"], *self._missing()]
             found: dict[str, Any] = {
                 "kind": "federation",
                 "label": self.label,

@@ -20,6 +20,7 @@ from fluffle.aggregator.ledger.corruption_checks import STUMBLES
 from fluffle.aggregator.ledger.experiment_and_environment import training_devices
 from fluffle.aggregator.ledger.facts.link_limit import link_advice
 from fluffle.aggregator.ledger.facts.quality_decline import decline_of
+from fluffle.aggregator.ledger.facts.result import RESULT
 from fluffle.aggregator.ledger.facts.sites import Site, results_since
 from fluffle.aggregator.ledger.facts.totals import UpdateSums
 from fluffle.aggregator.ledger.facts.worker_totals import WorkerTotals, add_work
@@ -28,6 +29,7 @@ from fluffle.aggregator.ledger.reader import LEDGER, LedgerReader, NoRun
 from fluffle.aggregator.ledger.run_life import Life, Recorded, life_in
 from fluffle.base.errors import describe
 from fluffle.config.differences import truncate
+from fluffle.monitor.evaluation_warnings import evaluation_warnings
 from fluffle.monitor.live.timeline import timeline_of
 from fluffle.monitor.machine_table import machine_table, machine_warnings
 from fluffle.monitor.site_table import site_alerts
@@ -122,7 +124,7 @@ class RunReading:
         If the ledger cannot be read now, for example while it is moved, the last state stays.
         """
         seen = self._signature(LEDGER, f"{LEDGER}-wal")
-        if seen and (seen := seen + self._signature(CLIENTS)) != self._seen:
+        if seen and (seen := seen + self._signature(CLIENTS, RESULT)) != self._seen:
             try:
                 with view.open_ledger(self._folder) as ledger:
                     self._now = self._read(ledger), Recorded.of(ledger)
@@ -204,7 +206,7 @@ class RunReading:
             "task": settings.task.name,
             "mode": settings.participation.mode,
             "detail": _cut(now.detail, 2 * _TEXT),
-            "notices": [["warn", text] for text in self._warnings(now) if text],
+            "notices": [["warn", text] for text in self._warnings(ledger, now) if text],
             "why_no_curve": why_no_curve(settings, now.virtual),
             "of_versions": settings.experiment.versions,
             **({"of_minutes": settings.experiment.max_minutes} if by_time else {}),
@@ -236,12 +238,13 @@ class RunReading:
         }
         return {name: _finite(value) for name, value in found.items()}
 
-    def _warnings(self, now: view.RunFacts) -> list[str]:
+    def _warnings(self, ledger: LedgerReader, now: view.RunFacts) -> list[str]:
         """Returns what ``fluffle status`` warns of, too."""
         of_sites = [alert for site in now.sites for alert in site_alerts(site)]
         # A site's own sentence says more about the same rejections.
         rejected = "" if now.sites else why_rejected(now.counted, now.rejected)
-        return [self._decline if now.diverged_at is None else "", rejected, *of_sites[:ROWS]]
+        decline = self._decline if now.diverged_at is None else ""
+        return [*evaluation_warnings(ledger), decline, rejected, *of_sites[:ROWS]]
 
     def _machines(self, ledger: LedgerReader) -> dict[str, Any] | None:
         """Returns the table by machine as text; None if the run has no such table."""
