@@ -189,6 +189,27 @@ def path_in_rounds(strategy, sites, rounds, features):
     return np.array(versions)
 
 
+def noisy_path(strategy, seed, stiffness, valley_end):
+    """Returns 80 rounds along a flat valley, across which each round's clients have another
+    optimum. A training goes the part ``stiffness`` of the way to it.
+    """
+    rng = np.random.default_rng(seed)
+    parts, best = np.array([0.002] + [stiffness] * 3), np.array([valley_end, 0, 0, 0])
+    site = Site(0, 10, 1)
+    site.delta = lambda w: parts * (best + rng.normal(size=4) * [0, 1, 1, 1] - w)
+    return path_in_rounds(strategy, [site], 80, 4)
+
+
+def test_noise_does_not_stop_the_momentum_in_a_long_valley():
+    ends = [noisy_path(Balanced(0, share=0.3), seed, 0.1, 50)[-1, 0] for seed in range(10)]
+    assert np.median(ends) > 3 * 50 * (1 - 0.998**80)  # three times FedAvg's way
+
+
+def test_a_valley_does_not_make_the_momentum_amplify_strong_noise():
+    paths = [noisy_path(Balanced(0, share=0.3), seed, 0.9, 300)[40:, 1:] for seed in range(10)]
+    assert np.std(paths) < 1.3 * (0.9 / 1.1) ** 0.5  # FedAvg's deviation
+
+
 def errors_with(compression, part, rounds=30, features=400, **aggregation):
     """Returns the distances to the optimum that the default and rounds have after the same time,
     as shares of the first distance. A training goes this part of the way to the client's optimum.
