@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -27,6 +28,7 @@ from fluffle.schemas import (
 from fluffle.schemas.codec import unpack
 from fluffle.schemas.messages import model_order, site_update_id
 from fluffle.site.gate.gate import Gate
+from fluffle.site.service import participation
 from fluffle.site.service.service import _SECRET, SiteService
 from fluffle.site.service.state_machine import TIMEOUTS_S
 from fluffle.site.service.training import seed_for
@@ -530,3 +532,24 @@ def test_a_site_told_to_stop_does_not_wait_for_a_broker_for_ever(
     assert federation.error is None
     assert any("stopped before the broker confirmed" in line for line in said)
     assert "0 updates" in said[-1]
+
+
+def test_after_a_late_update_a_site_trains_the_version_that_this_update_brings(site, monkeypatch):
+    monkeypatch.setattr(participation, "PAUSE_SHARE", 1e9)
+    monkeypatch.setattr(participation, "LONGEST_PAUSE_S", 60)
+    overtaken = threading.Event()
+
+    def overtake(answer):
+        if not overtaken.is_set():
+            script.publish(1)
+            overtaken.set()
+
+    script = Scripted(sent=SimpleNamespace(append=overtake))
+    script.start()
+    script.publish(0)
+    assert overtaken.wait(60)
+    script.thread.join(0.5)  # enough to begin with version 1
+    script.publish(2)
+    updates = (one for one in iter(script.take, None) if isinstance(one, ClientUpdate))
+    assert [next(updates).base_version for _ in range(2)] == [0, 2]
+    script.nothing()

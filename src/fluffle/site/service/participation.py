@@ -46,6 +46,11 @@ from fluffle.worker.services.turn_answers import failed_update, initial_update
 _log = logging.getLogger(__name__)
 
 _DETAILS = "the site's log has the details"
+#: After a late update, the site waits for the next version for this part of its training's time,
+#: and at most so many seconds.
+PAUSE_SHARE = 0.2
+LONGEST_PAUSE_S = 10.0
+_LOOK_UP_S = 0.5
 
 
 class CannotLoad(UserError):
@@ -199,8 +204,19 @@ class Participation:
             self._last_sent = SentUpdate(turn, newest.order.version if newest else turn.version)
             passed = time.perf_counter() - started
             _log.info(f"{training}; {human_bytes(size)} sent, {passed:.1f} s in total")
+            if newest and newest.order.version > turn.version:
+                self._await_next_version(newest, min(LONGEST_PAUSE_S, PAUSE_SHARE * passed))
         else:
             self.contribution.withheld += 1
+
+    def _await_next_version(self, newest: ModelHeaders, seconds: float) -> None:
+        """A late update often ends its round. If the site then began at once, with the version that
+        is being replaced, it would be late in every round.
+        """
+        until = time.monotonic() + seconds
+        while not self._site.shutdown.told.is_set() and (left := until - time.monotonic()) > 0:
+            if self._gate.wait_notice(newest.order, min(left, _LOOK_UP_S)):
+                return
 
     def share(self, model: GlobalModel, measured: HeldOut, verdict: Verdict) -> Evaluation | None:
         """Send and return a version's results on held-out examples, if the policy allows it."""
