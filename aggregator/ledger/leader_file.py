@@ -7,32 +7,20 @@ is frozen does not count. Only displays read the file. ``folder_lock`` keeps lea
 
 from __future__ import annotations
 
-import fcntl
 import os
 import socket
 from contextlib import suppress
 from pathlib import Path
 from typing import BinaryIO
-from weakref import WeakSet
 
 from pydantic import BaseModel, ValidationError
 
+from fluffle.base import life_lock
 from fluffle.base.command_lines import resume_command
 
 _NAME = ".alive.lock"
 #: A leader that ends in order adds this line.
 _LEFT = b"left"
-
-_open: WeakSet[BinaryIO] = WeakSet()
-
-
-def _close_in_child() -> None:
-    """A forked child would keep the lock after its parent's death."""
-    for file in _open:
-        file.close()
-
-
-os.register_at_fork(after_in_child=_close_in_child)
 
 
 class LeaderRecord(BaseModel):
@@ -58,8 +46,7 @@ class LeaderFile:
         try:
             new.unlink(missing_ok=True)
             self._file = file = new.open("wb", buffering=0)
-            _open.add(file)
-            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            life_lock.hold(file)
             command = resume_command(folder.resolve()).encode(errors="replace").decode()
             record = LeaderRecord(
                 host=socket.gethostname(),
@@ -89,16 +76,14 @@ def last_leader(folder: Path) -> LeaderRecord | None:
     """Returns what the folder's file says; None if there is no readable one."""
     try:
         with (folder / _NAME).open("rb") as file:
-            is_locked = _is_locked(file)  # first, because a leader may leave meanwhile
+            is_locked = life_lock.is_held(file)  # first, because a leader may leave meanwhile
             place = _place(folder, file)
             line, _, end = file.read().partition(b"\n")
         record = LeaderRecord.model_validate_json(line)
     except (OSError, ValidationError):
         return None
     record.has_left = end == _LEFT
-    # Not all file systems show the locks of other machines.
-    is_here = record.host == socket.gethostname()
-    record.is_alive = is_locked if is_locked or is_here else None
+    record.is_alive = life_lock.is_there(is_locked, record.host)
     # A copy's command leads to another folder, and may have been written by a rented host.
     if record.place != place:
         record.command = ""
@@ -107,13 +92,3 @@ def last_leader(folder: Path) -> LeaderRecord | None:
 
 def _place(folder: Path, file: BinaryIO) -> str:
     return ascii(f"{os.fstat(file.fileno()).st_ino} {folder.resolve()}")
-
-
-def _is_locked(file: BinaryIO) -> bool | None:
-    try:
-        fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
-    except BlockingIOError:
-        return True
-    except OSError:
-        return None
-    return False
