@@ -5,6 +5,9 @@ from __future__ import annotations
 import json
 import os
 import shutil
+import signal
+import subprocess
+import sys
 import time
 from contextlib import closing
 from itertools import product
@@ -12,7 +15,9 @@ from pathlib import Path
 
 import pytest
 
+from fluffle.base.errors import UserError
 from fluffle.site.audit_log import AuditLog
+from fluffle.site.page.activity_file import Activity, activity_in, publish_activity
 from fluffle.site.page.endpoints import Question, answer, page_state
 from fluffle.site.studies.named_paths import BadPath
 from fluffle.site.studies.store import StudyStore
@@ -162,6 +167,11 @@ def test_every_bad_path_gets_one_line_for_its_field(tasks):
     assert (approval.data, approval.mapping_file) == (str(SITE.resolve() / "~daten"), "own.toml")
 
 
+def test_a_refusal_names_no_mapping_that_does_not_exist(tasks):
+    with pytest.raises(UserError, match="There is no mapping"):
+        asks("approve", proposed().sha256, data="../export.csv")
+
+
 def test_a_missing_sandbox_comes_first_in_a_terminal_and_on_the_form(tasks):
     study = version(0)
     assert "WITHOUT the sandbox" in says("site", "studies", SITE, study).splitlines()[0]
@@ -169,6 +179,60 @@ def test_a_missing_sandbox_comes_first_in_a_terminal_and_on_the_form(tasks):
     assert "WITHOUT the sandbox" in Path("form.html").read_text().partition("<h1>")[0]
     write_policy(SITE, SANDBOX)
     assert "WITHOUT" not in says("site", "studies", SITE, study) + page_state(SITE)["warning"]
+
+
+WORKS = """
+import pathlib, sys
+from fluffle.site.page.activity_file import Activity, publish_activity
+with publish_activity(pathlib.Path(sys.argv[1]), lambda: Activity(True, "trains")):
+    sys.stdin.read()
+"""
+
+
+def test_a_frozen_or_killed_site_does_not_look_connected(tmp_path):
+    def was_heard(ago_s):
+        os.utime(tmp_path / ".activity.json", (time.time() - ago_s,) * 2)
+        return activity_in(tmp_path)
+
+    with subprocess.Popen([sys.executable, "-c", WORKS, tmp_path], stdin=subprocess.PIPE) as site:
+        try:
+            wait_until(lambda: activity_in(tmp_path) == (True, "trains"))
+            site.send_signal(signal.SIGSTOP)
+            os.waitpid(site.pid, os.WUNTRACED)
+            frozen = was_heard(60)
+        finally:
+            site.kill()
+    assert was_heard(0).text.startswith("does not run")
+    assert frozen == (False, "does not answer, although its process is there")
+    # Another machine's lock may be invisible, so only the silence counts
+    (tmp_path / ".activity.lock").write_text("another machine")
+    assert was_heard(0).is_connected
+    assert was_heard(60).text.startswith("does not run")
+    with publish_activity(tmp_path, lambda: Activity(True, "is back")):
+        wait_until(lambda: activity_in(tmp_path) == (True, "is back"))
+    assert activity_in(tmp_path).text.startswith("does not run")
+
+
+@pytest.mark.slow
+def test_a_reload_keeps_the_view_and_the_dialog_names_only_a_mapping_that_exists(page, ada):
+    study = proposed(purpose="The first.").sha256
+    ada.browser.open(page.link)
+    ada.sees("It waits for your decision")
+    ada.enters(data="../export.csv")
+    ada.clicks("Approve…")
+    ada.sees("Mapping: none")
+    ada.clicks("Cancel")
+    (SITE / "mapping.toml").write_text(MAPPING)
+    assert shown(study)["mapping"] == "mapping.toml in the site's folder"
+    # A fresh page would show the study that waits
+    asks("reject", study)
+    proposed(f"{CODE}MORE = 1\n", "The second.")
+    ada.sees("rejected by Ada")
+    ada.clicks("What has left")
+    ada.browser.evaluate("document.body.replaceChildren(); location.reload()")
+    ada.sees("what was read, and what has left")
+    ada.clicks("The study")
+    ada.sees("It was rejected by Ada")
 
 
 @pytest.mark.slow

@@ -32,6 +32,7 @@ from fluffle.site.studies.proposal_diff import CHANGED_FILES, CHANGES
 from fluffle.site.studies.review import column_cells, escape_unprintable
 from fluffle.site.studies.site_state import SiteState
 from fluffle.site.studies.withheld_errors import WithheldErrors
+from fluffle.worker.files.study_columns.mapping_file import MAPPING
 
 #: How the headings begin that the page shows at once. It folds the others away.
 _FIRST = (
@@ -239,6 +240,7 @@ def _details(study: SiteStudy) -> dict[str, Any]:
     if approval := study.offer:
         offer = {"like": approval.study, "data": approval.data, "text": review.parts.pop(OFFER)[0]}
     last = _last_approval(study)
+    has_mapping = os.path.exists(study.site.folder / MAPPING)
     trainings, evaluations = study.amounts()
     isolation = review.parts[parts.ISOLATION][0]
     if review.warning:  # the page begins with it
@@ -249,6 +251,7 @@ def _details(study: SiteStudy) -> dict[str, Any]:
         "packages_note": study.packages_note,
         "budget_note": study.budget_note,
         "last": last,
+        "mapping": f"{MAPPING} in the site's folder" if has_mapping else "none",
         "offer": None if last else offer,
         "has_files": has_files(kept.study.columns),
         "progress": _checks.get(kept.sha256, ""),

@@ -29,6 +29,8 @@ let site = null;
 // Only the person chooses another study. The one on the screen is this one, or none.
 let chosen = null;
 let shown = null;
+// The tab that was open before a reload, until its study is on the screen again.
+let reloadedTab = null;
 // The study and its last decision, from which the form for the data was filled.
 let filledFrom = null;
 // The server's answer to this tab's last decision.
@@ -59,9 +61,19 @@ async function useLink() {
   if (!secret) return;
   try {
     sessionStorage.setItem("token", (await request("token", secret, {})).token);
+    sessionStorage.removeItem("view"); // the link may be that of another site
   } catch {
     // This tab may have a token already. Otherwise, the next request shows what is wrong.
   }
+}
+
+function restoreView() {
+  const view = JSON.parse(sessionStorage.getItem("view"));
+  if (view) ({ study: chosen, tab: reloadedTab } = view);
+}
+
+function saveView(tab) {
+  sessionStorage.setItem("view", JSON.stringify({ study: { ...keyOf(chosen), name: chosen.name }, tab }));
 }
 
 const ask = (question, query = "") => request(`site${query}`, sessionStorage.getItem("token"), question);
@@ -186,6 +198,7 @@ function entry(study, where) {
   button.setAttribute("aria-current", isSame(study, chosen));
   button.value = study.sha256; // so that fill() keeps no button of another study
   button.onclick = () => {
+    if (!isSame(study, chosen)) reloadedTab = null;
     chosen = study;
     draw();
     refresh();
@@ -245,7 +258,7 @@ function drawBadPaths(lines) {
 function drawOffer() {
   $("offer").hidden = !shown.offer;
   $("offered").textContent = shown.offer?.text ?? "";
-  const usual = $("like").checked ? "as in the earlier approval" : "mapping.toml in the site's folder";
+  const usual = $("like").checked ? "as in the earlier approval" : shown.mapping;
   $("mapping").placeholder = shown.last?.mapping ?? usual;
   $("changed").textContent = shown.last?.note ?? "";
 }
@@ -259,6 +272,7 @@ function show(study, pane) {
 // Nobody approves what the page cannot show, but no error may hinder a withdrawal.
 function drawUnreadable(study) {
   show(study, "unreadable");
+  saveView("terms");
   fill(
     "cause",
     element("h2", "", `Study ${study.name}`),
@@ -287,7 +301,8 @@ function drawStudy(study) {
   $("decisions").hidden = [...$("decisions").children].every((button) => button.hidden);
   $("decisions").firstElementChild.textContent = study.approved_versions.includes(study.sha256) ? "Approve again…" : "Approve…";
   if (isOther || study.decided_at !== filledFrom.decided_at) fillForm();
-  if (isOther) openTab("terms");
+  if (isOther) openTab(reloadedTab ?? "terms");
+  saveView($("tabs").querySelector("[aria-current=true]").value);
 }
 
 function fillForm() {
@@ -313,7 +328,8 @@ function drawFit({ lines = [], columns = [], faults = [], slices = [], bad_paths
 }
 
 function openTab(name) {
-  done = null;
+  done = reloadedTab = null;
+  saveView(name);
   drawDone();
   for (const button of $("tabs").children) {
     button.setAttribute("aria-current", button.value === name);
@@ -440,4 +456,4 @@ $("like").onchange = () => {
 $("cancel").onclick = () => $("dialog").close();
 for (const button of document.querySelectorAll(".print")) button.onclick = () => print();
 addEventListener("hashchange", useLink);
-useLink().then(keepFresh);
+useLink().then(restoreView).then(keepFresh);

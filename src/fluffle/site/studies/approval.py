@@ -398,7 +398,8 @@ class SiteStudy:
         place = file.parent.resolve() / file.name
         is_inside = place.is_relative_to(folder.resolve())
         stored = str(place.relative_to(folder.resolve()) if is_inside else file.absolute())
-        return _Mapping(table, stored, f"The mapping is the file {file}.")
+        origin = "There is no mapping." if table is None else f"The mapping is the file {file}."
+        return _Mapping(table, stored, origin)
 
     def _place(self, inputs: Inputs) -> str:
         """Returns the path under which the running site finds the data."""
@@ -442,7 +443,8 @@ class SiteStudy:
         try:
             fit.check()
         except UserError as error:
-            raise UserError(f"{error} {mapping.origin} For another one, name its file.") from None
+            which = "To use one" if mapping.table is None else "For another one"
+            raise UserError(f"{error} {mapping.origin} {which}, name its file.") from None
         copied = f"{mapping.origin} The approval has a copy, so after a change, approve again."
         faults = [f"{one.column.name}: {one.text}" for one in fit.columns if one.faults]
         return [fit.verdict, *faults, *fit.notes, *([copied] if mapping.table else [])]
