@@ -11,7 +11,7 @@ import os
 import socket
 import time
 from contextlib import suppress
-from itertools import islice
+from heapq import nsmallest
 
 from fluffle.aggregator.coordinator.coordinator import Coordinator
 from fluffle.aggregator.ledger.client_rows import shown_name
@@ -87,7 +87,9 @@ class StatusObserver(Observer):
         filled, goal = _buffer_progress(experiment, held)
         evaluated = coordinator.evaluations.newest
         trouble = self._port.waits()
-        oldest = [*islice(turns.values(), MAX_NAMED)]
+        first_issue = coordinator.turns.timeout.first_issue
+        began = ((turn, first_issue(name, at)) for name, (turn, at) in turns.items())
+        oldest = nsmallest(MAX_NAMED, began, key=lambda one: one[1])
         trainers = presence.trainers({turn.client: issued for turn, issued in oldest})
         return RunStatus.model_construct(
             run_id=coordinator.run.run_id,

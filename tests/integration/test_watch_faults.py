@@ -79,6 +79,11 @@ AXES = """
 const width = selector => document.querySelector(selector).getBoundingClientRect().width;
 return width('#response-times [id$=axes_1] [id*=patch]') / width('#response-times svg');
 """
+#: Where the timeline has the line of the newest version, as a share of its width.
+NEWEST_VERSION = """
+const svg = document.querySelector('#lead figure:last-child svg');
+return [...svg.querySelectorAll('.grid')].at(-1).x1.baseVal.value / svg.viewBox.baseVal.width;
+"""
 CURVE = "return document.querySelector('#lead .curve')?.getBBox().width ?? 0"
 
 
@@ -196,6 +201,9 @@ def test_the_page_follows_workers_the_evaluator_and_aggregators_as_they_die(
     assert texts(browser, "#workers td")[:2] == ["alice", "gone"]
     assert re.search(r"(\d) of 6, \1 waiting for a worker", seen(browser))
     wait_until(lambda: "No evaluator has joined" in notices(browser), watch, aggregator)
+    # The timeline goes on without versions
+    before = browser.evaluate(NEWEST_VERSION)
+    wait_until(lambda: browser.evaluate(NEWEST_VERSION) < before, watch, aggregator)
     check_fits(browser)
     # The aggregator is killed, too
     aggregator.kill()

@@ -19,6 +19,7 @@ from typer.testing import CliRunner
 from fluffle.aggregator.ledger import reader
 from fluffle.aggregator.ledger.writer import Ledger
 from fluffle.aggregator.observers.live_status import StatusObserver
+from fluffle.aggregator.observers.presence import Presence
 from fluffle.aggregator.run_context import RunContext
 from fluffle.broker import Envelope
 from fluffle.commands.app import app
@@ -339,3 +340,16 @@ def test_what_a_user_can_get_wrong_is_one_line(tmp_path: Path) -> None:
         taken.listen()
         with pytest.raises(UserError, match="Choose another --port"):
             LiveServer(RunDiscovery([tmp_path]), taken.getsockname()[1])
+
+
+def test_a_turn_keeps_its_age_when_its_time_begins_again(tmp_path: Path) -> None:
+    run = Federation(tmp_path / "run")
+    run.answer(1)
+    coordinator = run.service.coordinator
+    (first, _), *_ = coordinator.turns.open.values()
+    run.now += 28
+    coordinator.turns.prolong(first, run.now)
+    context = RunContext(run.experiment, run.folder, now=lambda: run.now)
+    turns = StatusObserver(coordinator, Presence(context.now), run.port, context).now().turns
+    assert {turn.for_s for turn in turns} == {28}
+    run.die()

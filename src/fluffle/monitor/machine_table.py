@@ -30,7 +30,8 @@ def machine_table(machines: Sequence[Mapping[str, Any]], most: int) -> PrintedTa
     numbers = {
         "held": [_duration(one["hours"]) for one in shown],
         **{key: [_percent(one[key]) for one in shown] for key in ("training", "transfers")},
-        **{key: [f"{one[key]:,}" for one in shown] for key in ("updates", "failures")},
+        "updates": [f"{one['updates']:,}" for one in shown],
+        "faults": [f"{one['failures']:,}" for one in shown],
     }
     columns = [
         *(PrintedColumn(key, [one[key] or "–" for one in shown]) for key in ("machine", "device")),
@@ -40,6 +41,8 @@ def machine_table(machines: Sequence[Mapping[str, Any]], most: int) -> PrintedTa
     caption = f"Held for {total} in total. Shares are of the time held."
     if len(machines) > most:
         caption += f" These are the {most} least useful of {len(machines):,} machines."
+    if any(one["own_failures"] for one in machines):
+        caption += " A fault is no failure of the run if another worker can train the turn."
     return PrintedTable(columns, caption)
 
 

@@ -207,8 +207,8 @@ function shortNames(clients, most) {
 }
 
 // A row for each client. A bar goes from the version that the client got to the version that counted its update.
-// open: the turns in flight.
-const timelineChart = ({versions, clients, clients_more}, open, title, along) => (width, height) => {
+// live: the leader's snapshot, if it describes the present.
+const timelineChart = ({versions, clients, clients_more}, live, title, along) => (width, height) => {
   if (!clients.length) return blank(title, 'no updates yet')(width);
   height -= 24;  // for the key
   const which = clients_more ? `${clients.length} of ${count(clients.length + clients_more)}, ` : '';
@@ -216,8 +216,9 @@ const timelineChart = ({versions, clients, clients_more}, open, title, along) =>
   const names = shortNames(clients, Math.floor(width / 22));
   const left = 12 + 6.8 * Math.max(...names.map(lettersOf));
   const [first, last] = [versions[0], versions.at(-1)].map(one => one[along.place]);
-  // The open buffer gets the room of an average version.
-  const end = last + ((last - first) / (versions.length - 1) || 1);
+  // The open buffer gets the room of an average version, or the time that it has taken so far.
+  const present = live && along.place === TIME ? live.elapsed_s : 0, open = live?.turns ?? [];
+  const end = Math.max(present, last + ((last - first) / (versions.length - 1) || 1));
   const xOf = runAxis(svg, first, end, along, width, height, left);
   const madeAt = new Map(versions.map(one => [one[VERSION], one[along.place]]));
   const x = version => xOf(madeAt.get(version) ?? (version < versions[0][VERSION] ? first : end));

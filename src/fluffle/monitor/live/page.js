@@ -281,7 +281,7 @@ function curves(run, virtual) {
 function runCharts(run) {
   const [first = blank('evaluation', run.why_no_curve), ...others] = curves(run, run.virtual);
   const title = `${run.clients ? 'clients' : 'sites'} at work`;
-  const timeline = timelineChart(run.timeline, run.live?.turns ?? [], title, along(clockOf(run.virtual)));
+  const timeline = timelineChart(run.timeline, run.live, title, along(clockOf(run.virtual)));
   arrangeCharts([first, timeline], [...others, stalenessChart(run.staleness)]);
 }
 
