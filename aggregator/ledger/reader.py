@@ -45,8 +45,18 @@ from fluffle.schemas.wire.update_facts import from_json
 
 LEDGER = "ledger.sqlite"
 _JOURNAL = f"{LEDGER}-journal"
+_LOG = f"{LEDGER}-wal"
+_INDEX = f"{LEDGER}-shm"
 #: The files that SQLite may keep beside the ledger.
-SIDE_FILES = (f"{LEDGER}-shm", f"{LEDGER}-wal", _JOURNAL)
+SIDE_FILES = (_INDEX, _LOG, _JOURNAL)
+#: The remedies for those errors of SQLite that say nothing about the file's contents.
+_OUT_OF_REACH = {
+    sqlite3.SQLITE_BUSY: "repeat the command",
+    **dict.fromkeys(
+        (sqlite3.SQLITE_CANTOPEN, sqlite3.SQLITE_READONLY, sqlite3.SQLITE_PERM),
+        f"check that this user may read all files {LEDGER}*",
+    ),
+}
 #: An aggregator never publishes an attempt with a larger number.
 _MAX_ATTEMPTS = 2**31
 
@@ -106,6 +116,8 @@ class LedgerReader:
             self._db = _migrated(_open(folder / LEDGER), folder / LEDGER)
             begun = self._db.execute("SELECT 1 FROM meta WHERE key = 'run_id'").fetchone()
         except sqlite3.DatabaseError as error:
+            if remedy := _OUT_OF_REACH.get(getattr(error, "sqlite_errorcode", 0) & 0xFF):
+                raise UserError(f"{folder / LEDGER} cannot be read ({error}): {remedy}") from error
             raise UserError(f"{folder / LEDGER} is not a ledger: {error}") from error
         if not begun:
             if (damage := examine_log(folder / LEDGER).damage) is not None:
@@ -478,26 +490,27 @@ def _open(file: Path) -> sqlite3.Connection:
     except sqlite3.OperationalError as error:
         db.close()
         if error.sqlite_errorcode == sqlite3.SQLITE_READONLY_ROLLBACK:
-            return _rolled_back(file)
-        if (
-            error.sqlite_errorcode == sqlite3.SQLITE_BUSY
-            or file.with_name(f"{LEDGER}-wal").exists()
-        ):
+            return _recovered(file, _JOURNAL)
+        if error.sqlite_errorcode == sqlite3.SQLITE_BUSY:
             raise
+        if file.with_name(_LOG).exists():
+            if file.with_name(_INDEX).exists():  # an aggregator may be writing
+                raise
+            return _recovered(file, _LOG)
         # To read, SQLite creates a file beside the ledger. SQLite could not create the file, so the
         # disk is read-only and no process can write to the ledger.
         db = sqlite3.connect(f"{where}?mode=ro&immutable=1", uri=True, isolation_level=None)
     return db
 
 
-def _rolled_back(file: Path) -> sqlite3.Connection:
-    """Returns a copy of a ledger with a rollback journal, whose aggregator was killed in a
-    transaction. Only the next aggregator may undo this transaction in the ledger itself.
+def _recovered(file: Path, journal: str) -> sqlite3.Connection:
+    """Returns a copy of a killed aggregator's ledger that SQLite cannot read without writing: to
+    undo a transaction of a rollback journal, or to make the index of a write-ahead log.
     """
     copy = sqlite3.connect(":memory:", isolation_level=None)
     with tempfile.TemporaryDirectory(prefix="fluffle-") as folder:
         try:
-            for name in (_JOURNAL, LEDGER):
+            for name in (journal, LEDGER):
                 shutil.copyfile(file.with_name(name), Path(folder, name))
         except OSError as error:  # for example, the next aggregator has just started
             raise UserError(f"{file} cannot be read now ({error}): repeat the command") from error

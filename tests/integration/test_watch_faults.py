@@ -287,6 +287,12 @@ def test_through_a_tunnel_the_choice_outlasts_other_runs_the_tunnel_and_the_serv
 
         shutil.rmtree(runs / "a" / "same")
         wait_until(lambda: "There is no run a/same" in notices(browser), watch)
+        (runs / "a" / "same").mkdir()
+        (runs / "a" / "same" / "ledger.sqlite").write_text("no database" * 100)
+        wait_until(
+            lambda: re.search("a/same cannot be shown.*not a ledger", notices(browser)), watch
+        )
+        assert "a/same · unreadable" in texts(browser, "#runs option")
 
 
 @pytest.mark.rabbitmq

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 import subprocess
 import sys
-from contextlib import closing
+from contextlib import closing, suppress
+from multiprocessing import get_context
 from pathlib import Path
+from tempfile import TemporaryDirectory
 
 import fluffle as fl
 from fluffle.aggregator.ledger.leader_file import LeaderFile, last_leader
@@ -16,6 +19,7 @@ from fluffle.base.command_lines import started_by
 from fluffle.commands.status import folder_status
 from fluffle.monitor.live.run_snapshot import RunReading
 from fluffle.results.completion import completions
+from fluffle.schemas import UserError
 from tests.runs import write_run
 
 #: A leader with a forked child, which lives until its input ends.
@@ -78,3 +82,34 @@ def test_the_command_continues_the_run_or_its_sweep_but_no_copy(tmp_path: Path) 
     assert last_leader(shutil.copytree(folder, tmp_path / "copy")).command == ""
     with closing(LeaderFile(folder)):
         assert last_leader(folder).command == ""
+
+
+def read_by_stranger(folder: Path) -> str:
+    """The version, or the refusal, for somebody who may not write to the folder."""
+    with get_context("fork").Pool(1, _give_up_rights) as pool:
+        return pool.apply(_version_in, (folder,))
+
+
+def _give_up_rights() -> None:
+    with suppress(PermissionError):
+        os.setuid(65534)
+
+
+def _version_in(folder: Path) -> str:
+    try:
+        with open_ledger(folder) as ledger:
+            return f"{ledger.meta['status']} at {ledger.latest_version()}"
+    except UserError as error:
+        return str(error)
+
+
+def test_a_read_only_copy_of_a_killed_run_needs_no_index_of_its_log(tmp_path: Path) -> None:
+    folder = write_run(tmp_path / "run")
+    with TemporaryDirectory() as place, closing(leading(folder)):
+        copy = Path(place)
+        for name in ("ledger.sqlite", "ledger.sqlite-wal"):
+            shutil.copyfile(folder / name, copy / name).chmod(0o444)
+        copy.chmod(0o555)
+        assert read_by_stranger(copy) == "running at 2"  # only the log has this status
+        (copy / "ledger.sqlite").chmod(0)
+        assert "check that this user may read" in read_by_stranger(copy)

@@ -325,6 +325,9 @@ function machines({columns, rows, caption, warnings}) {
   at('machines').append(element('p', caption, 'none'), ...warnings.map(text => element('p', text, 'notice warn')));
 }
 
+// The list of runs names the others.
+const MOST_UNREADABLE = 3;
+
 // Returns [kind, text, command] of all that the reader must know first.
 function notices(run) {
   if (isLost) {
@@ -332,10 +335,13 @@ function notices(run) {
     return [['bad', `This page has lost its own server, fluffle watch, or the way to it. ${since
     }The run is not affected, and the page goes on when the server is back.`]];
   }
+  const unreadable = state.unreadable.filter(([label]) => !chosen || label === chosen).slice(0, MOST_UNREADABLE)
+    .map(([label, why]) => ['bad', `The run ${label} cannot be ${label === run?.label ? 'updated' : 'shown'}: ${why}`]);
+  if (!run && unreadable.length) return unreadable;
   if (!run) return [['calm', chosen ? `There is no run ${chosen} now. It appears here as soon as it can be read.`
     : `There is no run yet in ${state.folders.join(', ')}. A run appears here when it starts.`]];
   const end = run.detail && run.status !== 'finished' ? [[KINDS[run.status] ?? 'warn', run.detail]] : [];
-  return [...end, ...run.notices];
+  return [...end, ...run.notices, ...unreadable];
 }
 
 function tell(all) {
@@ -421,6 +427,7 @@ function chooser() {
   const texts = new Map([['', 'the newest'], ...chosen ? [[chosen, chosen]] : []]);
   for (const one of state.runs) texts.set(one.label, !one.status ? one.label : `${one.label} · ${one.status === 'running'
     ? `${Math.max(0, one.version)}${ofVersions(one.of_versions, ' of ')}` : one.status}`);
+  for (const [label] of state.unreadable) texts.set(label, `${label} · unreadable`);
   at('chooser').hidden = texts.size < 3 && Boolean(state.run || !state.runs.length);
   // Entries keep their places, because the list may be open.
   for (const option of [...list.options]) if (!texts.has(option.value)) option.remove();

@@ -41,7 +41,8 @@ class RunDiscovery:
         is the full state of one run.
 
         ``run`` is the run with this label; without a label, the newest run. It is None if there is
-        no such run. ``others`` has the curves of the runs with these labels.
+        no such run. ``others`` has the curves of the runs with these labels. ``unreadable``
+        has the label and the reason for each run that cannot be read now.
         """
         with self._lock:
             is_unknown = label is not None and label not in self._readings
@@ -64,7 +65,16 @@ class RunDiscovery:
             compared = [look() for name, look in found.items() if name in others]
             curves = [_curves(one) for one in compared if one is not None]
             folders = [_text(folder.absolute()) for folder in self._folders]
-            return {"runs": choice, "run": run, "others": curves, "folders": folders}
+            unreadable = [
+                [k, one.unreadable] for k, one in self._readings.items() if one.unreadable
+            ]
+            return {
+                "runs": choice,
+                "run": run,
+                "others": curves,
+                "folders": folders,
+                "unreadable": unreadable,
+            }
 
     def _find(self, chosen: str | None) -> None:
         found = {

@@ -99,6 +99,8 @@ class RunReading:
     def __init__(self, folder: Path, label: str) -> None:
         """``label``: the run's name on the page."""
         self.label = label
+        #: Why the ledger cannot be read now; empty if it can.
+        self.unreadable = ""
         self._folder = folder
         self._seen: tuple[int, ...] = ()
         self._now: tuple[dict[str, Any], Recorded] | None = None
@@ -128,12 +130,13 @@ class RunReading:
             try:
                 with view.open_ledger(self._folder) as ledger:
                     self._now = self._read(ledger), Recorded.of(ledger)
-                self._seen = seen
+                self._seen, self.unreadable = seen, ""
             except NoRun:
-                pass  # the run does not exist yet, or its folder was moved
+                self.unreadable = ""  # the run does not exist yet, or its folder was moved
             except (UserError, *STUMBLES) as error:  # the page still shows the other runs
                 self._seen = seen
-                _log.warning("%s cannot be shown: %s", self._folder, describe(error, _TEXT))
+                self.unreadable = describe(error, 2 * _TEXT)
+                _log.warning("%s cannot be shown: %s", self._folder, self.unreadable)
         if self._now is None:
             return None
         facts, recorded = self._now
@@ -154,7 +157,7 @@ class RunReading:
         for name in names:
             with suppress(OSError):
                 stat = (self._folder / name).stat()
-                found += [stat.st_mtime_ns, stat.st_size]
+                found += [stat.st_mtime_ns, stat.st_size, stat.st_mode]
         return tuple(found)
 
     def _continues(self, ledger: LedgerReader) -> bool:
