@@ -167,10 +167,13 @@ def test_a_run_that_has_diverged_shows_no_earlier_loss_as_its_last(
     browser.open(served(watch))
     wait_until(lambda: status(browser) == "failed", watch)
     _, shown, last = texts(browser, ".tile:nth-child(2) > *")
-    assert (shown, value in last) == ("diverged", True)
+    assert value in last
+    assert "diverged" in (shown if value == "not finite" else last)
+    assert (shown == "diverged") == (value == "not finite")  # a measured value is never hidden
     check_fits(browser)
     browser.open(write_report([tmp_path / "run"], tmp_path / "report"))
     (row,) = [one for one in texts(browser, "#facts tr") if "loss at the end" in one]
+    assert "A cross marks where a run has diverged." in seen(browser)
     assert "diverged" in row
     assert value in row
 

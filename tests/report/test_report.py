@@ -10,6 +10,7 @@ import sys
 import xml.etree.ElementTree as ElementTree
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 import matplotlib as mpl
 import numpy as np
@@ -533,3 +534,20 @@ def test_neither_the_aggregator_nor_the_command_line_loads_what_only_the_report_
 
 def test_a_folder_whose_name_is_no_text_has_a_label_that_can_be_drawn() -> None:
     assert _labels([Path(os.fsdecode(b"/runs/caf\xe9"))]) == ["caf\ufffd"]
+
+
+@pytest.mark.filterwarnings("error:constrained_layout")
+@pytest.mark.parametrize("draw", [client_figures.response_times, client_figures.timeline])
+def test_long_names_of_runs_leave_room_for_their_panels(virtual: RunData, draw: Any) -> None:
+    runs = [replace(virtual, label=f"lr 0.1 & 50% {'very_long_name_' * 15}{end}") for end in "AB"]
+    with mpl.rc_context(RC):
+        figure = draw(runs)
+        figure.draw_without_rendering()
+    assert figure.axes[0].get_position().width > 0.5
+
+
+def test_a_curve_marks_the_version_that_has_diverged(tmp_path: Path) -> None:
+    folder = write_run(tmp_path / "run", metrics={0: {"loss": 2.0}, 1: {"loss": 1.0}})
+    (axes,) = progress([replace(read_runs([folder])[0], diverged_at=2)], "time").axes
+    (cross,) = [line for line in axes.lines if line.get_marker() == "X"]
+    assert cross.get_xdata()[0] == 20.0 < axes.get_xlim()[1]

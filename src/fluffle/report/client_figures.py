@@ -59,7 +59,7 @@ def response_times(runs: list[RunData]) -> Figure:
         )
         axes.set_facecolor(style.NOTHING)
         if len(runs) > 1:
-            axes.set_title(run.label)
+            style.title_above(axes, run.label)
         _name_rows(axes, names)
         axes.grid(visible=False)
         axes.xaxis.set_major_locator(MaxNLocator(6, integer=True))
@@ -144,7 +144,7 @@ def timeline(runs: list[RunData]) -> Figure:
         axes.tick_params(axis="y", length=0)
         axes.grid(visible=False)
         if len(runs) > 1:
-            axes.set_title(run.label)
+            style.title_above(axes, run.label)
     panels[-1].set_xlabel(f"virtual time ({unit})")
     panels[-1].xaxis.set_major_formatter(style.PLAIN)
     handles = [figure.axes[0].barh([0], [0], color=c, label=n) for n, c in _OUTCOMES.values()]

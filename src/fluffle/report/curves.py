@@ -242,6 +242,8 @@ def _figure(runs: list[RunData], names: list[str], x_of: X, x_label: str) -> Fig
                     x[-1], tested.mean() * by, 36, style.colour(index), marker="*", zorder=3
                 )
                 notes.append("Stars show the results on test examples.")
+        if _mark_divergence(axes, series, x_of):
+            notes.append("A cross marks where a run has diverged.")
         for index, kind, value in levels(series, name):
             axes.axhline(value * by, color=style.colour(index), **_look_of(kind))
             drawn.append(np.array([value]))
@@ -269,6 +271,19 @@ def _figure(runs: list[RunData], names: list[str], x_of: X, x_label: str) -> Fig
     if notes:
         style.note_below(figure, " ".join(dict.fromkeys(notes)))
     return figure
+
+
+def _mark_divergence(axes: Axes, series: Sequence[Series], x_of: X) -> bool:
+    """Draw a cross at the top for each run that has diverged. Returns whether there is one."""
+    crosses = [
+        (x_of(run).take(run.diverged_at, mode="clip"), style.colour(index))
+        for index, one in enumerate(series)
+        for run in one.runs
+        if run.diverged_at is not None
+    ]
+    for x, colour in crosses:
+        axes.axvline(x, color=colour, linestyle=":", marker="X", markevery=[1], clip_on=False)
+    return bool(crosses)
 
 
 def _look_of(baseline: str) -> dict[str, Any]:

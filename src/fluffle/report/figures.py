@@ -31,6 +31,7 @@ from fluffle.report.style import (
     line,
     marker,
     marker_positions,
+    title_above,
 )
 
 #: The figure of lost turns shows at most this many reasons. The less frequent reasons are added up.
@@ -105,7 +106,7 @@ def confusion(runs: list[RunData]) -> Figure:
     for axes, (label, counts) in zip(panels, matrices, strict=False):
         _panel(axes, counts)
         if len(runs) > 1:
-            axes.set_title(label)
+            title_above(axes, label)
     for axes in panels[len(matrices) :]:
         axes.set_axis_off()
     return figure

@@ -38,6 +38,6 @@ def _figure(run: RunData, metric: str, titled: bool) -> Figure:
     if metric == "accuracy":
         axes.yaxis.set_major_formatter(PercentFormatter(1, symbol=" %"))
     if titled:
-        axes.set_title(run.label)
+        style.title_above(axes, run.label)
     style.legend_above(figure, [site.name for site in sites[:_NAMED]], axes.lines)
     return figure

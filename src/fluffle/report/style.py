@@ -10,6 +10,7 @@ from textwrap import wrap
 from typing import Any
 
 import matplotlib as mpl
+from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.font_manager import FontProperties
 from matplotlib.lines import Line2D
@@ -161,6 +162,19 @@ def note_below(figure: Figure, text: str) -> None:
     text = _wrapped(text, figure.get_figwidth() - 0.1)
     figure.set_figheight(figure.get_figheight() + _ROW * (text.count("\n") + 1))
     figure.supxlabel(text, x=0.01, ha="left", size=7, color=MUTED)
+
+
+#: The room for a panel's title, in inches of a legend's smaller letters.
+_TITLE = 1.7
+
+
+def title_above(axes: Axes, text: str) -> None:
+    """Give a panel a title. A long one is wrapped, because it would take the room of the axes."""
+    text = _wrapped(text, _TITLE)
+    figure = axes.figure
+    assert isinstance(figure, Figure)
+    figure.set_figheight(figure.get_figheight() + _ROW * text.count("\n"))
+    axes.set_title(text)
 
 
 #: In a legend, in inches: the height of a row, and the width of a line sample with its distances.

@@ -244,7 +244,7 @@ def _of_diverged(run: RunData, metric: str, form: Form) -> str:
     if run.diverged_at is None:
         return "–" if value is None else form(value, None)
     if value is not None:
-        return f"diverged ({form(value, None)} in version {version})"
+        return f"{form(value, None)} in version {version}; the run diverged"
     # An evaluation leaves out what is not finite.
     is_lost = version is not None and version >= run.diverged_at
     if is_lost and run.evaluations.count(metric):

@@ -139,7 +139,8 @@ function metricTile({curves, diverged_at}) {
   const lost = curves.find(({points}) => points.at(-1)[VALUE] === null);
   const {name, points} = (hasDiverged && lost) || (curves.find(curve => curve.name === curves[0].name.replace(/^validation_/, '')) ?? curves[0]);
   const newest = points.at(-1), where = `in version ${count(newest[VERSION])}`;
-  if (hasDiverged) return tile(titleOf(name), 'diverged', `${metric(name, newest[VALUE])} ${where}`, 'bad');
+  if (hasDiverged && lost) return tile(titleOf(name), 'diverged', `not finite ${where}`, 'bad');
+  if (hasDiverged) return tile(titleOf(name), metric(name, newest[VALUE]), `${where}; the run diverged`, 'bad');
   return tile(titleOf(name), metric(name, newest[VALUE]), where);
 }
 
