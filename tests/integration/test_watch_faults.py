@@ -7,11 +7,16 @@ import re
 import shlex
 import shutil
 import signal
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 
+from fluffle.broker.admin.federation_state import read_last_status
 from fluffle.broker.admin.permissions import monitor_rights
+from fluffle.broker.rabbitmq.broker import RabbitMQBroker
 from fluffle.broker.topology import Topology
 from fluffle.commands.status import broker_status, folder_status
 from fluffle.report.page import write_report
@@ -24,6 +29,7 @@ from tests.live_page import SHOWN, check_fits, seen, served, texts
 from tests.live_page import browser as browser
 from tests.live_page import window as window
 from tests.monitor.crowded_run import MARKUP
+from tests.monitor.test_stall_diagnosis import snapshot
 from tests.node import Node
 from tests.runs import write_run
 from tests.toy import SLOW, TASK
@@ -361,3 +367,24 @@ def test_an_endless_run_rests_calmly_and_names_a_site_that_keeps_an_older_versio
     run.append("shop-0", 5000, -SLOPES)
     wait_until(lambda: run.settle() or status(browser) == "running", watch)
     assert browser.console() == []
+
+
+@pytest.mark.rabbitmq
+@pytest.mark.parametrize(
+    ("ahead_s", "is_silent"), [(-3600, False), pytest.param(3600, True, marks=pytest.mark.nightly)]
+)
+def test_the_status_on_a_broker_does_not_depend_on_the_leaders_clock(
+    rabbitmq: Node, federation: str, tmp_path: Path, ahead_s: int, is_silent: bool
+) -> None:
+    broker = RabbitMQBroker(rabbitmq.url, federation, "aggregator")
+    with closing(broker.aggregator(tmp_path)) as port, ThreadPoolExecutor(1) as reader:
+        wait_until(lambda: port.lead(1.0))
+
+        def beat() -> None:
+            port.show(snapshot().model_copy(update={"at": time.time() + ahead_s}).body())
+
+        wait_until(lambda: beat() or read_last_status(rabbitmq.url, federation))
+        told = reader.submit(broker_status, rabbitmq.url, federation)
+        wait_until(lambda: (not is_silent and beat()) or told.done())
+    live = told.result()["live"]
+    assert (live["status"], live["is_silent"]) == ("running", is_silent)

@@ -20,6 +20,8 @@ from fluffle.commands.summary import print_json
 if TYPE_CHECKING:
     from rich.console import Console
 
+    from fluffle.schemas.wire.run_status import RunStatus
+
 #: RabbitMQ's error code -> the reason why something cannot be shown.
 _WHY_UNSEEN = {
     "ACCESS_REFUSED": "not visible for this user: use the aggregator's user",
@@ -150,6 +152,8 @@ def broker_status(url: str, federation: str) -> dict[str, Any]:
     newest = view.newest
     # A user who can only read may not look at the leader's lock, but sees who takes the updates.
     is_there = view.takes_updates if view.led is None else view.led
+    if live and not live.ended and is_there is not False:
+        live = _by_own_clock(live, url, federation)
     life = live and life_of(live.ended or "running", live.at, is_there, live)
     present = life.live if life else None
     keys = ("run_id", "epoch", "version", "attempt", "final")
@@ -179,6 +183,23 @@ def broker_status(url: str, federation: str) -> dict[str, Any]:
             "failed_evaluations": live.failed_evaluations,
         },
     }
+
+
+def _by_own_clock(live: RunStatus, url: str, federation: str) -> RunStatus:
+    """Returns the snapshot with a time by this machine's clock. If its own time is not the present,
+    only a further snapshot tells a leader with another clock from a silent one.
+    """
+    from fluffle.aggregator.ledger.run_life import SILENT_S
+    from fluffle.broker.admin.federation_state import read_last_status
+
+    began = time.time()
+    if abs(began - live.at) < SILENT_S / 2:
+        return live
+    while time.time() - began <= SILENT_S:
+        time.sleep(1.0)
+        if (newer := read_last_status(url, federation)) and newer.at != live.at:
+            return newer.model_copy(update={"at": time.time()})
+    return live.model_copy(update={"at": min(live.at, began)})
 
 
 def _print_run(console: Console, run: dict[str, Any]) -> None:
