@@ -24,10 +24,10 @@ from collections import deque
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from math import inf, sqrt
 from statistics import median_low
+from typing import TYPE_CHECKING
 
 import numpy as np
 
-from fluffle.aggregator.coordinator.buffer import Buffer
 from fluffle.aggregator.coordinator.client_selector import client_order
 from fluffle.aggregator.coordinator.effects import UpdateRecord
 from fluffle.aggregator.coordinator.norms import model_norm
@@ -38,6 +38,9 @@ from fluffle.schemas import Tensors
 from fluffle.schemas.settings import AdmissionTable
 from fluffle.schemas.tensors import LIMIT
 from fluffle.schemas.wire.field_types import is_site
+
+if TYPE_CHECKING:  # it imports the strategies, which a reader of a ledger does not need
+    from fluffle.aggregator.coordinator.buffer import Buffer
 
 #: The median covers the updates of the last ``VERSIONS`` versions. With fewer than ``ENOUGH``
 #: updates, it can raise a limit, but sets none.
