@@ -273,6 +273,11 @@ Effect = (
 )
 
 
+#: The outlier check knows the first updates of so many clients, and those of so many versions.
+FIRSTS = 20
+VERSIONS = 20
+
+
 @dataclass(slots=True)
 class ResumeState:
     """The state that the ledger stores, so that a run can continue."""

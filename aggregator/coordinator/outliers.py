@@ -24,12 +24,12 @@ from collections import deque
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from math import inf, sqrt
 from statistics import median_low
-from typing import TYPE_CHECKING
 
 import numpy as np
 
+from fluffle.aggregator.coordinator.buffer import Buffer
 from fluffle.aggregator.coordinator.client_selector import client_order
-from fluffle.aggregator.coordinator.effects import UpdateRecord
+from fluffle.aggregator.coordinator.effects import FIRSTS, VERSIONS, UpdateRecord
 from fluffle.aggregator.coordinator.norms import model_norm
 from fluffle.aggregator.expected_norm import RANDOM_WALK
 from fluffle.aggregator.strategies.arithmetic.summation import Sum
@@ -39,15 +39,8 @@ from fluffle.schemas.settings import AdmissionTable
 from fluffle.schemas.tensors import LIMIT
 from fluffle.schemas.wire.field_types import is_site
 
-if TYPE_CHECKING:  # it imports the strategies, which a reader of a ledger does not need
-    from fluffle.aggregator.coordinator.buffer import Buffer
-
-#: The median covers the updates of the last ``VERSIONS`` versions. With fewer than ``ENOUGH``
-#: updates, it can raise a limit, but sets none.
-VERSIONS = 20
+#: With fewer updates, the median can raise a limit, but sets none.
 ENOUGH = 10
-#: The number of clients whose first updates are kept.
-FIRSTS = 20
 #: Until there are enough updates, no group may be this many times as long as the model's values.
 _AT_FIRST = 1e9
 #: This part of the length of the model's values is always accepted. Near an optimum, most updates

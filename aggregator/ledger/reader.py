@@ -14,8 +14,7 @@ from typing import Any
 
 from pydantic import BaseModel, ValidationError
 
-from fluffle.aggregator.coordinator.effects import ResumeState, UpdateRecord
-from fluffle.aggregator.coordinator.outliers import FIRSTS, VERSIONS
+from fluffle.aggregator.coordinator.effects import FIRSTS, VERSIONS, ResumeState, UpdateRecord
 from fluffle.aggregator.coordinator.rejection_groups import OF_THE_TRAINING, OF_THEIR_TIME
 from fluffle.aggregator.coordinator.site_metric_means import REMEMBERED
 from fluffle.aggregator.ledger.client_states import StateKey, state_file, state_files

@@ -29,7 +29,7 @@ from tests.live_page import SHOWN, check_fits, seen, served, texts
 from tests.live_page import browser as browser
 from tests.live_page import window as window
 from tests.monitor.crowded_run import MARKUP
-from tests.monitor.test_stall_diagnosis import snapshot
+from tests.monitor.snapshots import snapshot
 from tests.node import Node
 from tests.runs import write_run
 from tests.toy import SLOW, TASK
