@@ -23,6 +23,7 @@ from functools import partial
 from pathlib import Path
 from random import Random
 from typing import Any
+from unittest.mock import patch
 
 from fluffle.aggregator.run_context import RunContext
 from fluffle.aggregator.service import AggregatorService
@@ -33,6 +34,7 @@ from fluffle.schemas import Plan, UserError
 from fluffle.schemas.tables.task_and_partition import PartitionTable
 from fluffle.schemas.weights.client_states import STATES
 from fluffle.site.gate.gate import Gate
+from fluffle.site.service import participation
 from fluffle.site.service.service import SiteService
 from fluffle.worker.services.evaluator import EvaluatorService
 from fluffle.worker.services.heartbeats import Heartbeats
@@ -196,7 +198,9 @@ class World:
     def run(self) -> list[str]:
         """What was wrong, a line each; nothing if all is well."""
         try:
-            with faulty_disk(self), noted(self.note):
+            # A site's pause would otherwise depend on the real time of its training.
+            pause = patch.multiple(participation, PAUSE_SHARE=1e12, LONGEST_PAUSE_S=0.5)
+            with faulty_disk(self), noted(self.note), pause:
                 self._play()
             self.watch.over()
             return self.watch.violations

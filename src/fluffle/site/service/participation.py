@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Callable
+from math import ceil
 from typing import Any
 
 from fluffle.base.errors import describe, reraise_if_fatal
@@ -213,9 +214,11 @@ class Participation:
         """A late update often ends its round. If the site then began at once, with the version that
         is being replaced, it would be late in every round.
         """
-        until = time.monotonic() + seconds
-        while not self._site.shutdown.told.is_set() and (left := until - time.monotonic()) > 0:
-            if self._gate.wait_notice(newest.order, min(left, _LOOK_UP_S)):
+        looks = ceil(seconds / _LOOK_UP_S)
+        for _ in range(looks):
+            if self._site.shutdown.told.is_set():
+                return
+            if self._gate.wait_notice(newest.order, seconds / looks):
                 return
 
     def share(self, model: GlobalModel, measured: HeldOut, verdict: Verdict) -> Evaluation | None:
