@@ -279,9 +279,9 @@ def check_fluffle(words: list[str]) -> None:
 
 
 def services() -> set[str]:
-    """Those of Compose's files."""
+    """Those of Compose's files, and that of the file in a site's folder."""
     files = ROOT.glob("compose*.yaml")
-    return {name for file in files for name in yaml.safe_load(file.read_text())["services"]}
+    return {"site"}.union(*(yaml.safe_load(file.read_text())["services"] for file in files))
 
 
 def check_docker(words: list[str]) -> None:
