@@ -229,7 +229,7 @@ def test_an_onlooker_follows_a_run_and_sends_nothing(federation: Federation) -> 
         # Then he sees the newest, and what waits
         assert seen["run_id"] == shown[-1].run_id
         assert seen["broker"]["state"] == "there"
-        assert not [one for one in seen["notices"] if "ACCESS_REFUSED" in one[1]]
+        assert onlooker._missing() == []
         assert set(seen["depths"]) == {*WATCHED}
         onlooker.end()
     # And so does an aggregator's user, for fluffle status
