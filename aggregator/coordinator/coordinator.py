@@ -172,8 +172,9 @@ class Coordinator:
         )
         self._failures = failures = FailedTrainings(experiment.concurrency)
         self.workers = workers = Workers()
-        self.rounds = rounds = Rounds(state, workers, straggler_wait, checkpoint.buffered)
         self._dispatcher = dispatcher = Dispatcher(experiment, self.turns, workers, liveness.hangs)
+        rounds = Rounds(state, workers, dispatcher, straggler_wait, checkpoint.buffered)
+        self.rounds = rounds
         by_worker = WorkerFailures(self.turns, workers, dispatcher)
 
         # Each part calls only parts that are made before it.

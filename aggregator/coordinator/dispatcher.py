@@ -127,6 +127,16 @@ class Dispatcher:
         """Returns whether the turn with this id may still be answered, however old it is."""
         return name in self._records and not self._records[name].is_abandoned
 
+    def due(self, client: str) -> float:
+        """Returns when the workers that report this client's turn should answer; inf if unknown."""
+        turn = self._turns.open_turn_of(client) if self._records else None
+        if turn is None or (record := self._records.get(turn.assignment_id)) is None:
+            return inf
+        attempts = record.attempts
+        if not (attempts and all(map(self._durations.knows_pace, attempts))):
+            return inf
+        return min(one.began_at + self._seconds(turn, [name]) for name, one in attempts.items())
+
     def holds_round(self, now: float) -> bool:
         """Returns whether a round must stay open. Sites go on if no worker is left."""
         if not (self._records and self._is_cohort and any(map(self.awaits, self._turns.open))):

@@ -20,6 +20,7 @@ from math import fsum, inf, nextafter
 from statistics import median
 from typing import NamedTuple
 
+from fluffle.aggregator.coordinator.dispatcher import Dispatcher
 from fluffle.aggregator.coordinator.effects import UpdateRecord
 from fluffle.aggregator.coordinator.run_state import RunState
 from fluffle.aggregator.coordinator.straggler_wait import StragglerWait
@@ -72,11 +73,13 @@ class Rounds:
         self,
         run: RunState,
         workers: Workers,
+        dispatcher: Dispatcher,
         stragglers: StragglerWait,
         buffered: Iterable[UpdateRecord],
     ) -> None:
         self._run = run
         self._workers = workers
+        self._dispatcher = dispatcher
         self._stragglers = stragglers
         self._is_on = run.experiment.has_rounds
         #: When the round has begun. None until this leader has a version.
@@ -234,9 +237,12 @@ class Rounds:
             elif is_site(name) or name not in answered:
                 seconds = self._usual_s.get(name, usual_s)
                 began = self._began_at(name)
+                # The client's last turn may have been on a much faster or slower machine.
+                if is_placed := (placed := self._dispatcher.due(name)) < inf:
+                    seconds = placed - began
                 # A late client is expected to need as long again as it is late.
                 due = began + max(seconds, 2 * (now - began) - seconds)
-                if name not in self._usual_s:
+                if not (is_placed or name in self._usual_s):
                     due = max(due, began + spread * (now - began))
                 present_until = client.until
                 if not is_site(name) and client.state == "asked":

@@ -71,6 +71,10 @@ class TurnDurations:
     def __contains__(self, client: str) -> bool:
         return client in self._work
 
+    def knows_pace(self, worker: str) -> bool:
+        """Returns whether this worker has finished a turn, or lost a race for one."""
+        return worker in self._last
+
     def add(
         self, update: ClientUpdate, seconds: float, losers: Mapping[str, float], now: float
     ) -> None:

@@ -131,7 +131,7 @@ class Fleet:
         self.start(self.heartbeats(machine))
 
     def slot(self, machine):
-        while True:
+        while self.now < machine.gone_at:
             turn, sent = yield None
             if self.now >= machine.gone_at:
                 return

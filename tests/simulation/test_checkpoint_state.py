@@ -66,7 +66,7 @@ NOT_SAVED = {
     "CohortTurns": """_names_site_states _concurrency _experiment _once_per_buffer _run
         _max_trainings _sampling_key _selector""",
     "Roster": "",
-    "Rounds": "_is_on _run _stragglers _workers",
+    "Rounds": "_is_on _run _stragglers _workers _dispatcher",
     "TurnTimeout": "_most _said",
     # A selection observes the ledger's versions again.
     "Selector": "_absent _admits_all _arrival _clients _duration _seed selection",

@@ -80,3 +80,15 @@ def test_with_many_clients_slow_links_keep_no_machine_waiting():
     fleet = Fleet([Machine(3, 2), Machine(4, 2), Machine(7, 2)], [1] * 12)
     fleet.play(6)
     assert fleet.busy() > 0.9
+
+
+@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seconds", [(4, 6, 8), (5, 7, 8), (5, 6, 8, 8.5)], ids=str)
+def test_no_round_ends_just_before_the_answer_of_a_known_machine(seconds, seed):
+    machines = [Machine(*times) for times in zip(seconds, (0.5, 1.0, 0.7, 0.7), strict=False)]
+    fleet = Fleet(machines, [1] * len(machines), noise=0.02, seed=seed)
+    fleet.play(20)
+    for one in fleet.trainings:
+        if one.counts and 3 <= one.version < 20:
+            began, ended = fleet.made_at[one.version : one.version + 2]
+            assert not 0 < one.ended + one.machine.transfer_s - ended < 0.15 * (ended - began)
