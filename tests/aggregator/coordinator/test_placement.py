@@ -1,7 +1,7 @@
 """On machines that differ, a round takes about as long as with the best placement of its turns."""
 
 import random
-from statistics import fmean, median
+from statistics import fmean
 
 import pytest
 
@@ -63,9 +63,11 @@ def test_machines_that_are_alike_all_train_however_the_clients_differ():
 def test_a_machine_that_was_slow_is_used_again():
     fleet = Fleet(unequal(), [1] * 4)
     fleet.play(6)
-    max(fleet.machines, key=lambda one: one.train_s).train_s = 1.0
-    fleet.play(40)
-    assert median(fleet.play(5)) < 9
+    recovered = max(fleet.machines, key=lambda one: one.train_s)
+    recovered.train_s = 1.0
+    fleet.play(45)
+    versions = {one.version for one in fleet.trainings if one.machine is recovered and one.counts}
+    assert versions >= {*range(46, 51)}
 
 
 def test_the_slowest_machine_trains_again_when_the_fastest_is_gone():
