@@ -68,6 +68,8 @@ import mmap
 import os
 import secrets
 import tempfile
+import weakref
+from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
@@ -94,6 +96,8 @@ MAX_PART_BYTES = 4 * MIB
 MIN_PART_BYTES = 64 * 1024
 #: Before a smaller message, returning free memory to the system is not worth its time.
 _TRIM_BYTES = 16 * MIB
+#: The most files that are kept for later updates.
+_KEPT_FILES = 16
 #: Time limits for missing parts, in seconds. The docstring above explains them.
 STOOD_STILL_S = 570.0
 FORGOTTEN_S = 600.0
@@ -212,6 +216,8 @@ class InMemory:
     """Holds the body of one message in memory while its parts arrive."""
 
     def __init__(self, size: int) -> None:
+        if size > _TRIM_BYTES:
+            trim_memory()  # glibc keeps freed arrays, whose memory a mapping cannot use
         self._map = mmap.mmap(-1, size, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
         # Use large pages. With small ones, the first access takes longer than filling the page.
         with suppress(AttributeError, OSError):  # some systems have no large pages
@@ -234,11 +240,22 @@ class InFile:
     class, because many can arrive at the same time. Raises: CannotKeep if the disk is full.
     """
 
-    def __init__(self, size: int, folder: Path) -> None:
-        self._size = size
+    def __init__(self, folder: Path) -> None:
         self._folder = folder
+        self._taken: weakref.ref[mmap.mmap] | None = None
         with self._explain_os_errors():
             self._file = tempfile.TemporaryFile(dir=folder, buffering=0)  # noqa: SIM115
+        weakref.finalize(self, self._file.close)
+
+    @property
+    def is_free(self) -> bool:
+        """Whether the body was taken, and its last view is gone."""
+        return self._taken is not None and self._taken() is None
+
+    def begin(self, size: int) -> None:
+        """Begin a message of this size in a new or free file."""
+        self._taken = None
+        with self._explain_os_errors():
             self._file.truncate(size)
 
     def write(self, place: int, body: Buffer) -> None:
@@ -255,11 +272,14 @@ class InFile:
         and can free the body's memory.
         """
         with self._explain_os_errors():
-            return memoryview(mmap.mmap(self._file.fileno(), self._size, access=mmap.ACCESS_READ))
+            body = mmap.mmap(self._file.fileno(), 0, access=mmap.ACCESS_READ)
+        self._taken = weakref.ref(body)
+        return memoryview(body)
 
     def close(self) -> None:
-        """Close the file. The body that ``take`` returned stays readable."""
-        self._file.close()
+        """Delete an incomplete body. Any other file is closed after the last reference."""
+        if self._taken is None:
+            self._file.close()
 
     @contextmanager
     def _explain_os_errors(self) -> Iterator[None]:
@@ -271,6 +291,29 @@ class InFile:
                 f"({error.strerror}). The broker keeps these updates: free some disk space, and "
                 "start again"
             ) from error
+
+
+class UpdateFiles:
+    """Lets an update overwrite the file of one that nobody reads any more. A new file needs new
+    pages in the system's cache, which in a virtual machine can take longer than all the rest of
+    receiving. Parts cover a complete message without a gap, so no earlier byte remains in it.
+    """
+
+    def __init__(self, folder: Path) -> None:
+        self._folder = folder
+        self._newest: deque[InFile] = deque(maxlen=_KEPT_FILES)
+
+    def allocate(self, size: int) -> InFile:
+        """Returns a file for a message of this size. Raises: CannotKeep."""
+        file = next((one for one in self._newest if one.is_free), None)
+        if file is None:
+            self._newest.append(file := InFile(self._folder))
+        file.begin(size)
+        return file
+
+    def release(self) -> None:
+        """Let each file disappear as soon as its update no longer needs it."""
+        self._newest.clear()
 
 
 class ReceivedParts:
@@ -310,8 +353,6 @@ class ReceivedParts:
             return
         if 0 <= place <= self.parts.size - length and self.parts.size <= MAX_BODY_BYTES:
             if self._body is None:
-                if self.parts.size > _TRIM_BYTES:
-                    trim_memory()  # glibc keeps freed arrays, whose memory a mapping cannot use
                 self._body = self._allocate(self.parts.size)
             self._body.write(place, body)
             self._lengths[place] = length

@@ -99,7 +99,7 @@ def test_parts_that_cannot_be_written_stop_the_leader_and_reach_the_next(
     rabbit, ports, ready_for_parts, tmp_path
 ):
     leader, worker = ready_for_parts
-    leader._in_parts._folder = tmp_path / "gone"
+    leader._in_parts._files._folder = tmp_path / "gone"
     update = update_of(2 * MIB)
     worker.submit(update)
     with pytest.raises(CannotKeep, match="The broker keeps these updates"):

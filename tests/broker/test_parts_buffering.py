@@ -3,17 +3,22 @@
 from __future__ import annotations
 
 import dataclasses
+import os
+import random
 import resource
+import sys
 import threading
 import tracemalloc
+from pathlib import Path
 from types import SimpleNamespace
 
+import numpy as np
 import pytest
 from pika.exceptions import ChannelClosedByBroker
 
 from fluffle.base.sizes import MIB
 from fluffle.broker import Delivery, Envelope
-from fluffle.broker.parts import PLACE, InMemory, Parts, ReceivedParts
+from fluffle.broker.parts import PLACE, InMemory, Parts, ReceivedParts, UpdateFiles
 from fluffle.broker.rabbitmq.amqp.publisher import Publisher
 from fluffle.broker.rabbitmq.transfers.update_receiver import UpdateReceiver
 from fluffle.broker.topology import Topology
@@ -80,3 +85,40 @@ def test_a_part_outside_its_message_is_ignored(place, body):
         received.add(part)
     assert received.complete
     assert received.take() == b"abcd"
+
+
+def gathered(files, body, rng):
+    """Returns the body, after its parts have arrived in any order."""
+    parts = Parts.anew(len(body), 1000)
+    received, pieces = ReceivedParts(parts, files.allocate), [*parts.cut(Envelope(body))]
+    for part in rng.sample(pieces, len(pieces)):
+        received.add(part)
+    return received.take()
+
+
+def test_no_update_changes_one_that_is_still_read(tmp_path):
+    files, rng, read = UpdateFiles(tmp_path), random.Random(0), []
+    for _ in range(200):
+        body = rng.randbytes(rng.randrange(2, 10_000))
+        read.append((np.frombuffer(gathered(files, body, rng), np.uint8)[1:], body[1:]))
+        if rng.random() < 0.05:
+            files.release()
+        if rng.random() < 0.1:
+            read = rng.sample(read, len(read) // 2)
+        assert all(array.tobytes() == sent for array, sent in read)
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
+def test_updates_take_turns_in_a_file_until_it_is_released(tmp_path):
+    def open_files():
+        paths = map(os.path.realpath, Path("/proc/self/fd").iterdir())
+        return [path for path in paths if path.startswith(str(tmp_path.resolve()))]
+
+    files, rng = UpdateFiles(tmp_path), random.Random(0)
+    gathered(files, bytes(5000), rng)
+    (first,) = open_files()
+    for size in (3000, 7000):
+        gathered(files, bytes(size), rng)
+        assert open_files() == [first]
+    files.release()
+    assert not open_files()

@@ -12,7 +12,6 @@ from collections import Counter, OrderedDict, deque
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
-from functools import partial
 from pathlib import Path
 
 from pika.channel import Channel
@@ -26,9 +25,9 @@ from fluffle.broker.parts import (
     MAX_PART_BYTES,
     MISSING_S,
     PART,
-    InFile,
     Parts,
     ReceivedParts,
+    UpdateFiles,
     reassemble_message,
 )
 from fluffle.broker.rabbitmq.amqp.connection import Link
@@ -58,6 +57,9 @@ _OPEN_FILES = 10_000
 #: No parts can arrive during a long pause between two requests for updates. So at most this many
 #: seconds of each pause count towards the time limits for missing parts.
 _LONGEST_STEP_S = 5.0
+#: After so many seconds without a part, no file is kept for later updates. After 30 s, Linux would
+#: write its bytes to the disk.
+_KEEP_FILES_S = 20.0
 
 #: Replaces the envelope of a part after its bytes were written to the file.
 _KEPT = Envelope(b"")
@@ -147,7 +149,7 @@ class UpdateReceiver:
         self.largest = MAX_BODY_BYTES
         #: Whether a sender has compressed a part, because its link is slow.
         self.has_slow_link = False
-        self._folder = folder or Path(tempfile.gettempdir())
+        self._files = UpdateFiles(folder or Path(tempfile.gettempdir()))
         self._transfers: dict[_Key, Transfer] = {}
         self._failure: CannotKeep | None = None
         #: Finished updates, with True if the update was acked, and False if it was forgotten
@@ -242,12 +244,15 @@ class UpdateReceiver:
         if self.consumer.listens:
             self._now += min(at - self._asked_at, _LONGEST_STEP_S)
         self._asked_at = at
+        if self._now - self._quiet_since > _KEEP_FILES_S:
+            self._files.release()
         for transfer in [*self._transfers.values()]:
             if not transfer.notices and self._now - transfer.at > FORGOTTEN_S:
                 self._forget(transfer)
 
     def close(self) -> None:
         """Free the memory or the files of all incomplete updates."""
+        self._files.release()
         for transfer in self._transfers.values():
             transfer.gathered.drop()
 
@@ -259,8 +264,8 @@ class UpdateReceiver:
                 # them. So no user can displace the updates of others.
                 of_each = Counter(t.key[0] for t in without)
                 self._forget(min(without, key=lambda t: (-of_each[t.key[0]], t.at)))
-        in_file = partial(InFile, folder=self._folder)
-        return self._transfers.setdefault(key, Transfer(key, ReceivedParts(parts, in_file)))
+        gathered = ReceivedParts(parts, self._files.allocate)
+        return self._transfers.setdefault(key, Transfer(key, gathered))
 
     def _forget(self, transfer: Transfer) -> None:
         size = human_bytes(transfer.gathered.parts.size)
