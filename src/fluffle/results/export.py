@@ -282,7 +282,9 @@ def write_models(folder: Path, code: Path | None) -> None:
         result = read_weights(ledger)
         no_model = _how_to_get_own_model(ledger) if only_clients_have_models(ledger) else None
         found = None if no_model else ledger.best()
-        best = None if found is None else read_weights(ledger, found[0])
+        best = None
+        if found is not None:
+            best = result if found[0] == result.version else read_weights(ledger, found[0])
     task = load_task(plan)
     engine = engine_for(plan)
     write = partial(_write_version, engine, task, plan)
