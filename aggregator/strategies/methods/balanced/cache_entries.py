@@ -111,11 +111,9 @@ def add_new(state: State, update: ClientUpdate, staleness: int, disk: Disk | Non
     for key, array in tensors.items():
         if updates > 1 and not is_exact(key, array):
             tensors[key] = _mean_with(state[prefix + key], array, updates)
+    folder = (disk.weights_folder or disk.folder) if disk else None
     # A view would keep the whole message in memory.
-    if disk and disk.weights_folder:
-        tensors = spill_to_disk(tensors, disk.weights_folder, is_named=True)
-    else:
-        tensors = spill_to_disk(tensors, disk.folder if disk else None)
+    tensors = spill_to_disk(tensors, folder, is_named=bool(disk and disk.weights_folder))
     state |= {prefix + key: array for key, array in tensors.items()}
     state[prefix + _FACTS] = np.array([update.examples, staleness, updates], np.float64)
     return state
