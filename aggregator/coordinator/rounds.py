@@ -14,9 +14,8 @@ If you change a rule, extend the oracle in ``tests/aggregator/coordinator/test_r
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Sequence
-from itertools import chain
-from math import fsum, inf, nextafter
+from collections.abc import Iterable, Iterator, Mapping
+from math import inf, nextafter
 from statistics import median
 from typing import NamedTuple
 
@@ -50,15 +49,6 @@ class Quorum(NamedTuple):
 
     is_reached: bool
     wait: Wait | None = None
-
-
-class _Missing(NamedTuple):
-    """A client that can still answer."""
-
-    #: When its answer is expected, and until when it counts as present.
-    due: float
-    present_until: float
-    name: str
 
 
 class Rounds:
@@ -188,34 +178,32 @@ class Rounds:
         if self.has_spares(now) and len(answered) >= run.experiment.in_flight:
             return Quorum(is_reached=True)
         missing = self._missing(now)
-        examples = self._stragglers.examples
-        there = fsum(map(examples, answered))
-        others = fsum(examples(one.name) for one in missing if one.name not in answered)
+        there = self._stragglers.total(answered)
+        others = self._stragglers.total(name for name in missing if name not in answered)
         if missing and (there < others or not self._has_fresh or self._has_queue(now)):
-            until = min(one.present_until for one in missing)
-            return Quorum(False, _wait_for(missing, until))
+            return Quorum(False, _wait_for(missing, min(missing.values())))
         return Quorum(True, self._grace(missing, there, now) or self._behind(missing, now))
 
-    def _grace(self, missing: list[_Missing], there: float, now: float) -> Wait | None:
+    def _grace(self, missing: Mapping[str, float], there: float, now: float) -> Wait | None:
         """there: the examples that have answered."""
         assert self._opened is not None
         opened = self._opened
         elapsed_s = self._answered_at - opened
         # After a queue, a turn is only the last because it has begun last.
         least_s = 0.0 if self._queue_moved_at < opened else 2 * elapsed_s
-        missing = sorted(missing)
+        expected = sorted(zip(self._due(missing, now), missing.values(), missing, strict=True))
         count, until, examples = 0, -inf, there
-        for number, one in enumerate(missing, 1):
-            examples += self._stragglers.examples(one.name)
+        for number, (due, _, name) in enumerate(expected, 1):
+            examples += self._stragglers.examples(name)
             pays_s = max(least_s, elapsed_s * examples / there)
-            if one.due - opened <= pays_s:
-                count, until = number, opened + min(pays_s, SLACK * (one.due - opened))
-        return _wait_for(missing[:count], until) if until >= now else None
+            if due - opened <= pays_s:
+                count, until = number, opened + min(pays_s, SLACK * (due - opened))
+        return _wait_for((name for *_, name in expected[:count]), until) if until >= now else None
 
-    def _behind(self, missing: Sequence[_Missing], now: float) -> Wait | None:
+    def _behind(self, missing: Mapping[str, float], now: float) -> Wait | None:
         run = self._run
         roster, answered = run.turns.roster, run.buffer.held.clients
-        until = {one.name: one.present_until for one in missing if one.name not in answered}
+        until = {name: time for name, time in missing.items() if name not in answered}
         names = self._stragglers.awaited(run.version, {n: roster[n] for n in until}, len(answered))
         if not names:
             return None
@@ -223,34 +211,58 @@ class Rounds:
         reason: Reason = "behind" if run.version or self._is_on else "second"
         return Wait(reason, names, min(until[name] for name in names), limit)
 
-    def _missing(self, now: float) -> list[_Missing]:
+    def _missing(self, now: float) -> dict[str, float]:
+        """Returns the clients that can still answer, and until when each counts as present.
+
+        Under the virtual clock, a presence ends with every answer, and the round is judged again.
+        So this method calls no function for a client that is at work.
+        """
         run = self._run
-        roster, answered = run.turns.roster, run.buffer.held.clients
-        recent = sorted(self._recent_s) or [run.experiment.deadline_s / PATIENCE]
+        roster = run.turns.roster
+        answered = run.buffer.held.clients if self._is_on else ()
+        usual_s = median(self._sorted_recent_s())
+        until = {}
+        for name, client in roster.among("asked").items():
+            until[name] = client.until
+            if self._is_on and not is_site(name):
+                patience_s = PATIENCE * self._expected_s(name, usual_s)
+                until[name] = nextafter(self._began_at(name) + patience_s, inf)
+        until |= {name: client.until for name, client in roster.among("working").items()}
+        found = {
+            name: time
+            for name, time in until.items()
+            if time > now and (name not in answered or is_site(name))
+        }
+        # People start their sites one after the other.
+        if run.experiment.has_grace and run.timers.deadline > now:
+            found |= dict.fromkeys(roster.among("new"), run.timers.deadline)
+        return found
+
+    def _due(self, names: Iterable[str], now: float) -> Iterator[float]:
+        """Yields when the answer of each client is expected."""
+        new = self._run.turns.roster.among("new")
+        recent = self._sorted_recent_s()
         usual_s = median(recent)
         low, high = recent[len(recent) // 4], recent[-1 - len(recent) // 4]
         spread = min(_UNKNOWN, high * high / (low * low)) if 0 < low < high else 1.0
-        found = []
-        for name, client in chain(roster.among("asked").items(), roster.among("working").items()):
-            if not self._is_on:
-                found.append(_Missing(inf, client.until, name))
-            elif is_site(name) or name not in answered:
-                seconds = self._usual_s.get(name, usual_s)
-                began = self._began_at(name)
-                # The client's last turn may have been on a much faster or slower machine.
-                if is_placed := (placed := self._dispatcher.due(name)) < inf:
-                    seconds = placed - began
-                # A late client is expected to need as long again as it is late.
-                due = began + max(seconds, 2 * (now - began) - seconds)
-                if not (is_placed or name in self._usual_s):
-                    due = max(due, began + spread * (now - began))
-                present_until = client.until
-                if not is_site(name) and client.state == "asked":
-                    present_until = nextafter(began + PATIENCE * seconds, inf)
-                found.append(_Missing(due, present_until, name))
-        if run.experiment.has_grace:  # people start their sites one after the other
-            found += [_Missing(inf, run.timers.deadline, name) for name in roster.among("new")]
-        return [one for one in found if one.present_until > now]
+        for name in names:
+            seconds = self._expected_s(name, usual_s)
+            began = self._began_at(name)
+            # A late client is expected to need as long again as it is late.
+            due = began + max(seconds, 2 * (now - began) - seconds)
+            if name not in self._usual_s and self._dispatcher.due(name) == inf:
+                due = max(due, began + spread * (now - began))
+            yield inf if name in new else due
+
+    def _expected_s(self, name: str, usual_s: float) -> float:
+        """Returns how long a client is expected to need. usual_s: for one that is unknown."""
+        # The client's last turn may have been on a much faster or slower machine.
+        if (placed := self._dispatcher.due(name)) < inf:
+            return placed - self._began_at(name)
+        return self._usual_s.get(name, usual_s)
+
+    def _sorted_recent_s(self) -> list[float]:
+        return sorted(self._recent_s) or [self._run.experiment.deadline_s / PATIENCE]
 
     def _began_at(self, name: str) -> float:
         assert self._opened is not None
@@ -266,6 +278,6 @@ class Rounds:
         return slots <= min(len(run.turns.open), places if self.has_spares(now) else inf)
 
 
-def _wait_for(missing: Collection[_Missing], until: float) -> Wait:
+def _wait_for(names: Iterable[str], until: float) -> Wait:
     until = nextafter(until, inf)  # other answers may come at the same moment
-    return Wait("answers", [one.name for one in missing], until, until)
+    return Wait("answers", list(names), until, until)

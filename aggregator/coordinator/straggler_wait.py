@@ -107,6 +107,11 @@ class StragglerWait:
         """A client of unknown size is taken to be like the others. With ``[privacy]``, all are."""
         return self._examples.get(client) or self._usual()
 
+    def total(self, clients: Iterable[str]) -> float:
+        """Returns the sum of these clients' ``examples``, which does not depend on their order."""
+        known, usual = self._examples, self._usual()
+        return math.fsum([known.get(client) or usual for client in clients])
+
     def awaited(self, version: int, missing: Mapping[str, Client], answered: int) -> list[str]:
         """answered: the number of clients in the buffer."""
         experiment = self._experiment
