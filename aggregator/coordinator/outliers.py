@@ -23,7 +23,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from math import inf, sqrt
-from statistics import median_low
+from statistics import median, median_low
 
 import numpy as np
 
@@ -79,6 +79,8 @@ class OutlierDetector:
         self._maxima: dict[str, float] = {}
         self._scales: dict[str, float] = {}
         self._model_length: float | None = None
+        #: The results of ``_at_first``, by its arguments.
+        self._first_lengths: dict[tuple[str | None, str, int], float] = {}
         for records in versions:
             self.add(records)
 
@@ -93,12 +95,14 @@ class OutlierDetector:
         self._medians.clear()
         self._maxima.clear()
         self._scales.clear()
+        self._first_lengths.clear()
         self._model_length = None
 
     def note(self, update: UpdateRecord) -> None:
         """Keep this update for comparisons, if it is the first of its client."""
         if len(self._firsts) < FIRSTS:
             self._firsts.setdefault(update.client, update)
+            self._first_lengths.clear()
 
     def most_examples(self) -> float:
         """Returns the largest number of training examples that an update may report."""
@@ -153,11 +157,8 @@ class OutlierDetector:
         """Returns infinity if there is nothing to compare."""
         has_enough = self._has_enough(group)
         recent = self._median(group)
-        others = [first for client, first in self._firsts.items() if client != update.client]
-        at_first = _usual_length(others, group, update.examples)
-        if self._has_values(group):
-            fresh = [first for first in others if not first.staleness]
-            at_first = max(at_first, _usual_length(fresh, group, update.examples))
+        own = update.client if update.client in self._firsts else None
+        at_first = self._at_first(own, group, update.examples)
         if not at_first:
             return recent if has_enough else inf
         most = reach(at_first, scale)
@@ -166,6 +167,17 @@ class OutlierDetector:
         if has_enough and is_site(update.client):
             at_first = min(at_first, most)
         return max(at_first, recent)
+
+    def _at_first(self, but: str | None, group: str, examples: int) -> float:
+        """Returns the length that the first updates of all clients but this one suggest."""
+        if (key := (but, group, examples)) not in self._first_lengths:
+            others = [first for client, first in self._firsts.items() if client != but]
+            length = _usual_length(others, group, examples)
+            if self._has_values(group):
+                fresh = [first for first in others if not first.staleness]
+                length = max(length, _usual_length(fresh, group, examples))
+            self._first_lengths[key] = length
+        return self._first_lengths[key]
 
     def _has_values(self, group: str) -> bool:
         """Returns whether clients send this group's values, and not deltas. Values are measured
@@ -194,8 +206,7 @@ class OutlierDetector:
     def _median(self, name: str) -> float:
         """Returns the median of a column in the last versions; 0 if it is empty."""
         if name not in self._medians:
-            column = self._column(name)
-            self._medians[name] = float(np.median(column)) if len(column) else 0.0
+            self._medians[name] = median(np.sort(self._column(name)).tolist() or [0.0])
         return self._medians[name]
 
     def _longest(self, group: str) -> float:

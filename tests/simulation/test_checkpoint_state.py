@@ -73,7 +73,7 @@ NOT_SAVED = {
     "UpdateAdmission": """rules _any_extras _widens _takes_submodels _measures
         _rejects_long _compares_in_buffer
         _too_long changes _drift columns""",
-    "OutlierDetector": "_table _sends _medians _maxima _scales",
+    "OutlierDetector": "_table _sends _medians _maxima _scales _first_lengths",
     "StragglerWait": "_allowance _experiment _remembers _trainings_end_run",
     "EarlyStopping": "_table",
     "Timers": "hold_s _experiment",
