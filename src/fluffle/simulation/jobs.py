@@ -15,7 +15,7 @@ from typing import Any, cast
 
 import numpy as np
 
-from fluffle.aggregator.coordinator.norms import TensorsWithNorms, measure_batch
+from fluffle.aggregator.coordinator.norms import TensorsWithNorms, measured
 from fluffle.base.errors import reraise_if_fatal
 from fluffle.base.sizes import MIB
 from fluffle.schemas import ClientUpdate, GlobalModel, Tensors
@@ -146,8 +146,8 @@ class TrainingJob:
         return [trainer.train(first.base, job) for job in jobs]
 
     def _checked(self, results: dict[int, TrainingResult]) -> Sequence[TensorsWithNorms | None]:
-        """Measure the updates together. A finite length also proves that all values are finite, so
-        nobody reads the values for this again.
+        """Measure the updates. A finite length also proves that all values are finite, so nobody
+        reads the values for this again.
 
         Returns the tensors of each update, or None if they are not known to be finite.
         """
@@ -160,7 +160,7 @@ class TrainingJob:
             updates = [
                 update_tensors(self.trainings[i].step, trained) for i, trained in results.items()
             ]
-        return measure_batch(updates, model.tensors, model.plan.sends)
+        return [measured(tensors, model.tensors, model.plan.sends) for tensors in updates]
 
 
 @dataclass(frozen=True, slots=True)
