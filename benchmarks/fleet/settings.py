@@ -2,7 +2,7 @@
 
 from typing import NamedTuple
 
-from scenarios import PLACES, Place
+from scenarios import HAS_SITES, PLACES, Place
 
 
 class Rounds(NamedTuple):
@@ -30,7 +30,7 @@ def _timeout_s(slowest: Place) -> int:
 #: The first have the values that are best with three and four answers, because machines vanish.
 ROUNDS = {
     "all": Rounds(0.4, 1.5, _timeout_s(PLACES[3])),
-    "fastest": Rounds(0.7, 1.0, _timeout_s(PLACES[2])),
+    "fastest": Rounds(0.7, 1.5 if HAS_SITES else 1.0, _timeout_s(PLACES[2])),
 }
 #: NVFlare waits for this many answers, and then for these seconds. If machines vanish, the third
 #: answer often does not come.
