@@ -1,19 +1,20 @@
 """The one rule for whether a run is alive, silent or over. All commands and pages ask here.
 
 A ledger or a snapshot records "running" until its leader records an end, which a killed leader
-cannot do. So two more facts decide: whether the leader's process is there, and when it was heard.
+cannot do. The status then stays "running", because a program that waits for the run's end must not
+take a restart for it. Two more facts decide on the run's *lapse*, which displays show instead:
 
-    the process    heard in time    heard too long ago
-    is there       running          running, but silent if it owes heartbeats
-    is unknown     running          interrupted
-    is gone        interrupted      interrupted
+    the leader's process    heard in time    heard too long ago
+    is there                none             silent, if it owes heartbeats
+    is unknown              none             interrupted
+    is gone                 interrupted      interrupted
 """
 
 from __future__ import annotations
 
 import time
 from pathlib import Path
-from typing import NamedTuple
+from typing import Literal, NamedTuple
 
 from fluffle.aggregator.ledger.checksum import is_sealed
 from fluffle.aggregator.ledger.leader_file import LeaderRecord, last_leader
@@ -23,15 +24,17 @@ from fluffle.schemas.wire.run_status import LIVE, MAX_BYTES, RunStatus, parse_ru
 #: A leader that was heard longer ago, in seconds, has missed about as many heartbeats.
 SILENT_S = 10.0
 
+Lapse = Literal["silent", "interrupted"]
+
 
 class Life(NamedTuple):
     """How a run stands at one moment."""
 
-    #: "running", "interrupted", "stopped", "finished", "failed" or "aborted".
+    #: "running", "stopped", "finished", "failed" or "aborted".
     status: str
     #: The leader's last sign of life, in seconds since 1970.
     heard_at: float
-    is_silent: bool = False
+    lapse: Lapse | None = None
     #: The leader's snapshot, as long as it describes the present.
     live: RunStatus | None = None
     leader: LeaderRecord | None = None
@@ -39,7 +42,7 @@ class Life(NamedTuple):
     @property
     def word(self) -> str:
         """What displays call the run."""
-        return "silent" if self.is_silent else self.status
+        return self.lapse or self.status
 
 
 class Recorded(NamedTuple):
@@ -66,10 +69,10 @@ def life_of(status: str, heard_at: float, is_there: bool | None, live: RunStatus
         return Life(status, heard_at)
     is_late = time.time() - heard_at > SILENT_S
     if is_there is False or (is_there is None and is_late):
-        return Life("interrupted", heard_at)
+        return Life(status, heard_at, "interrupted")
     # A simulation writes no snapshot while it waits for a training.
     if is_late and live is not None and not live.virtual:
-        return Life(status, heard_at, is_silent=True)
+        return Life(status, heard_at, "silent")
     return Life(status, heard_at, live=live)
 
 

@@ -65,6 +65,7 @@ def summarise(ledger: LedgerReader) -> dict[str, Any]:
     return {
         "run_id": now.run_id,
         "status": now.status,
+        "lapse": now.lapse,
         "detail": now.detail,
         "versions": max(0, now.version),
         "updates_counted": now.counted,
@@ -130,7 +131,7 @@ def empty_summary() -> dict[str, Any]:
     """Returns a summary for a run that was stopped before it had any version."""
     with TemporaryDirectory() as folder, closing(Ledger(Path(folder), durable=False)) as ledger:
         ledger.open_run(Experiment(), "", 0)
-        return {**summarise(ledger), "run_id": None, "status": "stopped"}
+        return {**summarise(ledger), "run_id": None, "status": "stopped", "lapse": None}
 
 
 def stored_summary(folder: Path) -> dict[str, Any] | None:

@@ -34,7 +34,7 @@ from fluffle.aggregator.ledger.facts.sites import Site, sites
 from fluffle.aggregator.ledger.facts.totals import Traffic, UpdateSums
 from fluffle.aggregator.ledger.facts.worker_totals import WorkerTotals, add_work
 from fluffle.aggregator.ledger.reader import LEDGER, LedgerReader
-from fluffle.aggregator.ledger.run_life import Recorded, life_in
+from fluffle.aggregator.ledger.run_life import Lapse, Recorded, life_in
 from fluffle.schemas import Experiment, UserError
 from fluffle.schemas.metrics.client_spread import CLIENT, OF_GLOBAL, OF_OWN, OF_SITES
 from fluffle.schemas.metrics.site_metrics import is_mean
@@ -58,6 +58,7 @@ class RunFacts:
     run_id: str
     #: As in ``Life``.
     status: str
+    lapse: Lapse | None
     #: The reason why the run ended, in one line.
     detail: str
     #: The version at which the run has diverged; None if it has not.
@@ -218,9 +219,11 @@ def read_run_facts(ledger: LedgerReader, before: RunFacts | None = None) -> RunF
         metrics = with_own_models(ledger, {newest: metrics}, own_models)[newest]
         if own_models.summary:
             metrics = metrics | exported_metrics(ledger)
+    life = life_in(ledger.folder, Recorded.of(ledger))
     return RunFacts(
         run_id=meta["run_id"],
-        status=life_in(ledger.folder, Recorded.of(ledger)).status,
+        status=life.status,
+        lapse=life.lapse,
         detail=meta.get("detail", ""),
         diverged_at=diverged_at(ledger),
         experiment=ledger.experiment,

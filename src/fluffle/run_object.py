@@ -132,14 +132,14 @@ class Run:
     @property
     def summary(self) -> dict[str, Any]:
         """The summary that ``fluffle run --json`` prints."""
-        if self.status not in ("running", "interrupted") and (kept := stored_summary(self.folder)):
+        if self.status != "running" and (kept := stored_summary(self.folder)):
             return kept
         with open_ledger(self.folder) as ledger:
             return {**summarise(ledger), "folder": str(self.folder)}
 
     @property
     def status(self) -> str:
-        """One of "running", "stopped", "interrupted" (killed), "finished", "failed", "aborted"."""
+        """One of "running", "stopped", "finished", "failed" and "aborted"."""
         return self._facts.status
 
     @property
@@ -554,7 +554,7 @@ class Run:
             failed = [entry.client for entry in failed_clients(ledger)]
         named = ", ".join(failed[:_NAMED_CLIENTS]) + (", …" if failed[_NAMED_CLIENTS:] else "")
         return [
-            ("status", now.status),
+            ("status", now.lapse or now.status),
             *progress_rows(now.experiment.experiment, max(0, now.version), now.elapsed_s),
             ("updates", f"{now.counted:,}"),
             *([("failures", f"{now.failures:,}")] if now.failures else []),

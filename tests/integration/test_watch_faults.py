@@ -220,7 +220,7 @@ def test_the_page_follows_workers_the_evaluator_and_aggregators_as_they_die(
     assert len(texts(browser, "#notices p")) == 1
     assert "The aggregator is gone since 20" in notices(browser)
     assert "waiting for a worker" not in seen(browser)
-    wait_until(lambda: broker_status(rabbitmq.url, federation)["live"]["status"] == "interrupted")
+    wait_until(lambda: broker_status(rabbitmq.url, federation)["live"]["lapse"] == "interrupted")
     check_fits(browser)
     # All come back
     (tmp_path / "stuck").unlink()
@@ -246,7 +246,7 @@ def test_a_frozen_leader_is_silent_until_a_standby_takes_over(
     wait_until(lambda: "waits to take over" in standby.output, standby)
     leader.kill(signal.SIGSTOP)
     wait_until(lambda: status(browser) == "silent", watch)
-    assert folder_status(folder)["is_silent"]
+    assert folder_status(folder)["lapse"] == "silent"
     assert "in flight" not in " ".join(texts(browser, "#meters"))
     leader.kill()
     wait_until(lambda: "at work · started 2 times" in seen(browser), watch, standby)
@@ -336,7 +336,7 @@ def test_a_user_who_can_only_read_watches_over_tls_and_blames_the_right_one(
         assert "worker" not in texts(browser, "#workers td")
         told = start("status", *reads, "--json")
         assert told.wait() == 0, told.output
-        assert told.summary()["broker"]["live"]["status"] == "interrupted"
+        assert told.summary()["broker"]["live"]["lapse"] == "interrupted"
         check_fits(browser)
 
         node.kill()
@@ -387,4 +387,4 @@ def test_the_status_on_a_broker_does_not_depend_on_the_leaders_clock(
         told = reader.submit(broker_status, rabbitmq.url, federation)
         wait_until(lambda: (not is_silent and beat()) or told.done())
     live = told.result()["live"]
-    assert (live["status"], live["is_silent"]) == ("running", is_silent)
+    assert (live["status"], live["lapse"]) == ("running", "silent" if is_silent else None)

@@ -75,7 +75,7 @@ def test_only_a_living_leaders_snapshot_says_what_the_run_waits_for(
 
 def test_only_an_aggregator_that_ended_in_order_has_logged_the_reason() -> None:
     assert "last line" in why_no_progress(Life("stopped", 0.0))
-    killed = why_no_progress(Life("interrupted", 0.0))
+    killed = why_no_progress(Life("running", 0.0, "interrupted"))
     assert "last line" not in killed
     assert "kill -9" in killed
 

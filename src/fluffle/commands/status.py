@@ -99,7 +99,7 @@ def folder_status(folder: Path) -> dict[str, Any]:
     return {
         "run_id": now.run_id,
         "status": status,
-        "is_silent": life.is_silent,
+        "lapse": life.lapse,
         "detail": now.detail,
         "versions": max(0, now.version),
         "waits": (
@@ -170,7 +170,7 @@ def broker_status(url: str, federation: str) -> dict[str, Any]:
         and {
             "run_id": live.run_id,
             "status": life.status,
-            "is_silent": life.is_silent,
+            "lapse": life.lapse,
             "host": live.host,
             "version": live.version,
             "of_versions": live.of_versions,
@@ -223,7 +223,7 @@ def _print_run(console: Console, run: dict[str, Any]) -> None:
     rejected = rejected_text(run["updates_rejected"])
     version = version_text(run["versions"], run["of_versions"])
     lines = [
-        ("run", f"{run['run_id']}: {'silent' if run['is_silent'] else status_text(run)}"),
+        ("run", f"{run['run_id']}: {status_text(run)}"),
         ("waits", run["waits"] or None),
         *[("evaluation", text) for text in run["evaluation_warnings"]],
         ("evaluator", run["missing_evaluator"] or None),
@@ -279,9 +279,7 @@ def _print_broker(console: Console, broker: dict[str, Any]) -> None:
     live = broker["live"]
     state: list[tuple[str, str | None]] = []
     if live:
-        state.append(
-            ("run", f"{live['run_id']}: {'silent' if live['is_silent'] else live['status']}")
-        )
+        state.append(("run", f"{live['run_id']}: {live['lapse'] or live['status']}"))
         state += [("waits", live["waits"])] if live["waits"] else []
         state.append(("evaluation", live["failed_evaluations"] or None))
         state.append(("evaluator", live["missing_evaluator"] or None))

@@ -64,9 +64,9 @@ def _check(folder: Path, replay: bool, said: list[str]) -> list[str]:
             return problems
         now = read_run_facts(ledger)
         said.append(
-            f"ok: {now.run_id} ({now.status}): {max(0, now.version)} versions from {now.counted} "
-            f"updates, {sum(now.rejected.values())} rejected, {now.duplicates} duplicates; "
-            f"{len(checks.CHECKS)} checks passed"
+            f"ok: {now.run_id} ({now.lapse or now.status}): {max(0, now.version)} versions from "
+            f"{now.counted} updates, {sum(now.rejected.values())} rejected, "
+            f"{now.duplicates} duplicates; {len(checks.CHECKS)} checks passed"
         )
         if lost := lost_states(ledger):
             said.append(f"note: {lost.possible_text()}")

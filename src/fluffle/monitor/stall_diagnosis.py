@@ -62,7 +62,7 @@ def why_nobody_leads(life: Life) -> str:
         return ""
     since = time.strftime("%Y-%m-%d %H:%M:%S %Z", time.localtime(life.heard_at))
     cause = _WITHOUT_LEADER[life.word].format(since)
-    if life.is_silent:
+    if life.lapse == "silent":
         return cause
     if life.leader is None or not (command := resume_command_of(life)):
         return f"{cause} To continue the run, start it again with the same command or call."
@@ -73,7 +73,8 @@ def why_nobody_leads(life: Life) -> str:
 
 def resume_command_of(life: Life) -> str:
     """Returns the command that continues a run without a leader; "" if there is none."""
-    command = life.leader.command if life.leader and life.status != "running" else ""
+    is_led = life.word in ("running", "silent")
+    command = life.leader.command if life.leader and not is_led else ""
     return command if command.isprintable() else ""
 
 

@@ -286,7 +286,8 @@ def _lacks_own_models(summary: Mapping[str, Any]) -> bool:
 
 def status_text(found: Mapping[str, Any]) -> str:
     """Returns the status of a run, and the reason for its end if there is one."""
-    return f"{found['status']} ({found['detail']})" if found["detail"] else str(found["status"])
+    word = str(found.get("lapse") or found["status"])
+    return f"{word} ({found['detail']})" if found["detail"] else word
 
 
 def _by_client(found: dict[str, float]) -> str:

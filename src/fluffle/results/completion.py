@@ -110,7 +110,7 @@ def _completion(folder: Path, planned: _Limit | None, has_halving: bool) -> Comp
         with open_ledger(folder) as ledger:
             has_version = ledger.latest_version() >= 0
             status = (
-                life_in(folder, Recorded.of(ledger)).status if "status" in ledger.meta else WAITING
+                life_in(folder, Recorded.of(ledger)).word if "status" in ledger.meta else WAITING
             )
             experiment = ledger.experiment if has_version else None
     except NoRun:

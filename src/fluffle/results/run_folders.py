@@ -117,7 +117,7 @@ def read_summary(folder: Path, peak_rss_mb: float, led: bool = True) -> dict[str
         summary = empty_summary()
     summary |= {"peak_rss_mb": peak_rss_mb, "folder": str(folder)}
     if led and summary["status"] == "running":
-        summary["status"] = "stopped"
+        summary |= {"status": "stopped", "lapse": None}
     return summary
 
 

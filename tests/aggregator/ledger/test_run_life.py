@@ -38,8 +38,10 @@ os._exit(0)
 def status(folder: Path) -> str:
     """What all readers say."""
     (word,) = {
-        fl.load(folder).status,
-        folder_status(folder)["status"],
+        *(
+            one["lapse"] or one["status"]
+            for one in (fl.load(folder).summary, folder_status(folder))
+        ),
         completions([folder])[folder].status,
         (RunReading(folder, "run").look() or {})["status"],
     }
@@ -65,6 +67,7 @@ def test_a_run_lives_as_long_as_its_newest_leader(tmp_path: Path) -> None:
         standby.kill()
         standby.wait()
         assert status(folder) == "interrupted"
+        assert fl.load(folder).status == folder_status(folder)["status"] == "running"
     resumed = leading(folder)
     assert status(folder) == "running"
     with open_ledger(folder):  # a reader keeps the ledger from being sealed

@@ -187,7 +187,7 @@ class RunReading:
         self._workers = add_work(ledger, self._workers, before.last_update if before else 0)
         self._evaluated |= evaluated
         self._facts = now
-        if evaluated or now.status != "running":
+        if evaluated or now.lapse or now.status != "running":
             self._decline = str(decline_of(ledger) or "")
         self._site_curves = {site.name: self._curves_of(site, ledger) for site in self._sites()}
         reasons = [*now.rejected.items()]  # the most frequent come first
@@ -330,7 +330,7 @@ def life_for_page(life: Life, shift_s: float = 0.0) -> dict[str, Any]:
     rests = bool(live and live.rests)
     cause = why_no_progress(life)
     command = resume_command_of(life)
-    kind = "calm" if rests else "bad" if life.status == "interrupted" else "warn"
+    kind = "calm" if rests else "bad" if life.lapse == "interrupted" else "warn"
     notices = [
         [kind, cause.removesuffix(command), command],
         ["warn", live.missing_evaluator if live else ""],
