@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import sys
 from functools import cached_property, partial
 from pathlib import Path
@@ -102,16 +103,21 @@ def csv_folder(scale: float) -> Sides:
 
 
 def group_split(scale: float) -> Sides:
-    """A million rows that were read with ``group=`` are split. pandas hashes each row's group."""
+    """A million rows that were read with ``group=`` are split. Both sides hold out the same rows,
+    for which they need a SHA-256 hash of each patient.
+    """
     table = visits(scaled(1_000_000, scale, 200))
     data = fl.read_frame(table, target="y", features=NUMBERS, group="patient")
     x, y = table[NUMBERS].to_numpy(np.float32), table["y"].to_numpy(np.float32)
 
     def plain() -> float:
-        is_test = pd.util.hash_array(table["patient"].to_numpy()) % 4 == 0
-        return sum(len(part) for part, _ in [(x[rows], y[rows]) for rows in (~is_test, is_test)])
+        patient_of, patients = pd.factorize(table["patient"])
+        lots = [hashlib.sha256(b"0:%d" % one).digest()[0] for one in patients.tolist()]
+        is_test = (np.array(lots) < 256 / 4)[patient_of]
+        _, (_, held_out) = [(x[rows], y[rows]) for rows in (~is_test, is_test)]
+        return held_out.sum(dtype=float)
 
-    return lambda: sum(len(part.y) for part in data.split(test=0.25)), plain
+    return lambda: data.split(test=0.25)[1].y.sum(dtype=float), plain
 
 
 def images(scale: float) -> Sides:

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from functools import lru_cache
-from typing import Any, NamedTuple
+from dataclasses import dataclass
+from functools import cached_property, lru_cache
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -25,7 +26,8 @@ _LARGER = 3
 MERGED = "count as one patient"
 
 
-class _Numbering(NamedTuple):
+@dataclass(frozen=True)
+class _Numbering:
     """The different cells of a column of groups, and the names that they spell. Both are sorted."""
 
     spellings: Array
@@ -40,6 +42,11 @@ class _Numbering(NamedTuple):
     def places(self) -> Array:
         """The place of each example's name."""
         return np.take(self.name_of, self.spelling_of)
+
+    @cached_property
+    def is_doubtful(self) -> Array:
+        """Which spellings may stand for a missing value."""
+        return np.array([may_be_missing(cell.strip()) for cell in self.spellings.tolist()], bool)
 
 
 def qualify_groups(groups: Array, owners: Array, clients: Sequence[str]) -> Array:
@@ -80,13 +87,14 @@ def _numbered_cells(content: bytes, dtype: np.dtype[Any]) -> _Numbering:
     """A reader, a split and their warnings ask about the same column, one after the other. The key
     is its content, because users may change the array in between.
     """
-    cells = np.frombuffer(content, dtype).astype(np.str_, copy=False)
-    spellings, spelling_of = np.unique(cells, return_inverse=True)
+    # Numbers become text only after this, because text takes much longer to sort.
+    cells, cell_of = np.unique(np.frombuffer(content, dtype), return_inverse=True)
+    spellings, place = np.unique(cells.astype(np.str_), return_inverse=True)
     pieces = (spelling.rpartition(_WITHIN) for spelling in spellings.tolist())
     forms = [client + mark + spelling_key(name) for client, mark, name in pieces]
     names, name_of = np.unique(forms, return_inverse=True)
     is_gap = np.array([own_name(name) in _NO_NAMES for name in names.tolist()], bool)
-    return _Numbering(spellings, names, spelling_of, name_of, is_gap)
+    return _Numbering(spellings, names, place[cell_of], name_of, is_gap)
 
 
 def are_same(groups: Array, others: Array) -> bool:
@@ -110,11 +118,17 @@ def count_common(groups: Array, others: Array) -> int:
     return len({*map(own_name, first)} & {*map(own_name, second)})
 
 
+def doubtful_cells(groups: Array) -> Array:
+    """Returns the examples' cells that may stand for a missing value, as text."""
+    numbering = _numbered(groups)
+    of_examples = numbering.spelling_of
+    return np.take(numbering.spellings, of_examples[numbering.is_doubtful[of_examples]])
+
+
 def missing_group_warnings(groups: Array) -> Iterator[str]:
     """Yields a warning for each name that may stand for a missing value, such as #N/A."""
-    for cell in _numbered(groups).spellings.tolist():
-        if may_be_missing(cell.strip()):
-            yield f"{cell} is read as a group. Does such an example have none? {_remedy(cell)}"
+    for cell in np.unique(doubtful_cells(groups)).tolist():
+        yield f"{cell} is read as a group. Does such an example have none? {_remedy(cell)}"
 
 
 def merged_group_warnings(groups: Array) -> Iterator[str]:

@@ -25,6 +25,6 @@ def narrowed(array: NDArray[Any]) -> NDArray[Any]:
     rounded = to_float32(array)
     size = np.abs(rounded)
     needs_more = (size >= EXACT_IN_FLOAT32) & (size <= _EXACT_IN_FLOAT64)
-    if np.array_equal(rounded[needs_more], array[needs_more]):
+    if not needs_more.any() or np.array_equal(rounded[needs_more], array[needs_more]):
         return rounded
     return np.where(needs_more, array.astype(np.float64), rounded)

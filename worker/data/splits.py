@@ -111,9 +111,10 @@ class Split:
         # A part of a split has only high lots or only low ones, so it needs new lots.
         repeats = 0 if has_earlier_splits() else self.used_seeds.count(self.seed)
         salt = f"{self.seed}/{repeats}" if repeats else self.seed
-        texts = (f"{salt}:{own_name(name)}".encode(errors="replace") for name in names.tolist())
-        lots = np.array([int.from_bytes(hashlib.sha256(text).digest()[:6]) for text in texts])
-        return self.by_lot(lots / 2**48)
+        texts = [f"{salt}:{own_name(name)}".encode(errors="replace") for name in names.tolist()]
+        hashes = b"".join([hashlib.sha256(text).digest() for text in texts])
+        first_48_bits = np.frombuffer(hashes, ">u8")[::4] >> 16
+        return self.by_lot(first_48_bits / 2**48)
 
     def by_lot(self, lots: Array) -> Mask:
         """Returns which of these numbers between 0 and 1 are held out."""
@@ -192,9 +193,11 @@ class Split:
         """Yields a warning if a client is off by half of its share, or by more than chance."""
         numbers, whose = np.unique(owners, return_inverse=True)
         if groups is not None:
-            pairs = numbered_groups(groups)[1] * len(numbers) + whose
-            _, firsts = np.unique(pairs, return_index=True)
-            whose, chosen = whose[firsts], chosen[firsts]
+            # A group is on one side, and counts once for each client that has it.
+            shape = len(groups), len(numbers), 2
+            rows = np.sort(np.ravel_multi_index((numbered_groups(groups)[1], whose, chosen), shape))
+            _, whose, sides = np.unravel_index(rows[np.diff(rows, prepend=-1) > 0], shape)
+            chosen = sides > 0
         counts = np.bincount(whose)
         held = np.bincount(whose, chosen)
         misses = abs(held - counts * self.share)

@@ -18,7 +18,12 @@ from fluffle.worker.data.column_warnings import is_code_of, missing_value_codes,
 from fluffle.worker.data.date_parsing import time_span
 from fluffle.worker.data.description_diff import MIN_VALUES
 from fluffle.worker.data.feature_encoding import Encoded, Rule
-from fluffle.worker.data.groups import count_groups, group_size_warnings, shared_group_warnings
+from fluffle.worker.data.groups import (
+    count_groups,
+    doubtful_cells,
+    group_size_warnings,
+    shared_group_warnings,
+)
 from fluffle.worker.data.missing_cells import is_missing
 from fluffle.worker.data.spellings import PART
 from fluffle.worker.files.reading_summary import (
@@ -161,7 +166,7 @@ def group_warnings(
     """Yields warnings about names that may not stand for one patient, device or author."""
     if wanted.group is None or data.groups is None:
         return
-    gaps = [*missing_name_warnings(wanted.group, data.groups, "group", dropping)]
+    gaps = [*missing_name_warnings(wanted.group, doubtful_cells(data.groups), "group", dropping)]
     yield from gaps or group_size_warnings(data.groups)
     # With times, every split depends on it. Otherwise, ``split`` warns if it does.
     if wanted.time and data.owners is not None and data.shared_groups is None:
