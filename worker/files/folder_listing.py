@@ -7,6 +7,7 @@ import re
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from fnmatch import fnmatchcase
+from functools import cache
 from itertools import chain, islice, zip_longest
 from pathlib import Path
 from typing import NamedTuple
@@ -268,4 +269,5 @@ def _is_visible(path: Path | os.DirEntry[str]) -> bool:
 
 
 def _sorted(paths: Iterable[Path]) -> list[Path]:
-    return sorted(paths, key=lambda path: [natural_sort_key(part) for part in path.parts])
+    key_of = cache(natural_sort_key)  # the paths share their folders
+    return sorted(paths, key=lambda path: [*map(key_of, path.parts)])

@@ -44,7 +44,6 @@ _POINT = re.compile(
 #: The largest number of characters in a number.
 _LONGEST = 400
 _SWAPPED = str.maketrans(".,", ",.")
-_SHAPE = str.maketrans("23456789", "11111111")
 #: Replaces full-width characters, non-breaking blanks and typographic minus signs.
 _TYPED = {code: code - 0xFEE0 for code in range(0xFF01, 0xFF5F)} | {
     **dict.fromkeys(map(ord, "\u00a0\u2007\u2009\u202f\u3000"), " "),
@@ -236,8 +235,10 @@ def decimal_marks(cells: Iterable[str]) -> set[str]:
     """Returns the decimal marks that these cells certainly use. Cells such as ``1.234``, which
     can be read with either mark, do not count.
     """
-    # Only a cell's shape matters, and a million numbers have few shapes.
-    numbers = filter(None, map(parse_number, {cell.translate(_SHAPE) for cell in cells}))
+    return _certain_marks(filter(None, map(parse_number, {*cells})))
+
+
+def _certain_marks(numbers: Iterable[Number]) -> set[str]:
     return {read.marks for read in numbers if len(read.marks) == 1}
 
 
@@ -273,7 +274,7 @@ def parse_numbers(
     doubt = ""
     unclear = next((cell for cell, read in numbers.items() if read.unclear), None)
     if mark is None and unclear is not None:
-        own_marks = decimal_marks(cells)
+        own_marks = _certain_marks(numbers.values())
         marks = own_marks or elsewhere()
         if len(marks) != 1:
             raise AmbiguousCell(

@@ -8,6 +8,7 @@ import unicodedata
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import lru_cache
 from typing import Any, Literal, NamedTuple, cast
 
 from fluffle.schemas import UserError
@@ -192,6 +193,7 @@ class Header(NamedTuple):
     fits: bool
 
 
+@lru_cache(maxsize=4096)  # the files of a folder have the same names
 def column_key(name: str) -> str:
     """Returns the same text for column names that differ only in letter case, blanks or #."""
     words = unicodedata.normalize("NFKC", name).casefold().replace("_", " ")

@@ -20,6 +20,7 @@ THOUSAND = r"^\s*[-+]?[1-9][0-9]{0,2}[.,][0-9]{3}\s*$"
 #: A number as programs write it, and one whose mark cannot separate thousands.
 _PLAIN = r"^-?(0|[1-9][0-9]{0,11})([.,][0-9]{1,30})?([eE][-+]?[0-9]{1,2})?$"
 _DECIMAL = r"[.,]([0-9]{1,2}|[0-9]{4,})$"
+_SHAPE = bytes.maketrans(b"23456789", b"11111111")
 
 
 def is_text(column: ArrowColumn) -> bool:
@@ -35,16 +36,34 @@ def is_numeric(column: ArrowColumn) -> bool:
 
 def regex_mask(column: ArrowColumn, pattern: str) -> NDArray[np.bool_]:
     """Returns, for each cell of a text column, whether it matches this regular expression."""
-    return np.asarray(compute.match_substring_regex(column.fill_null(""), pattern))
+    return np.asarray(compute.match_substring_regex(_filled(column), pattern))
+
+
+def _filled(column: ArrowColumn) -> ArrowColumn:
+    return column.fill_null("") if column.null_count else column
+
+
+def shapes(column: ArrowColumn) -> ArrowColumn:
+    """Returns the different texts, with 1 in place of each digit but 0. The shape of a number shows
+    its decimal mark, and a million numbers have few shapes.
+    """
+    chunks = []
+    for chunk in column.chunks:
+        # The copy has only the bytes of its own cells, even if the chunk is a slice.
+        nulls, ends, data = pa.concat_arrays([chunk]).buffers()
+        shaped = pa.py_buffer(bytes(data or b"").translate(_SHAPE))
+        chunks.append(pa.Array.from_buffers(column.type, len(chunk), [nulls, ends, shaped]))
+    return pa.chunked_array(chunks, column.type).unique()
 
 
 def may_have_thousands(column: ArrowColumn) -> bool:
     """Returns whether a text such as 1,234 may be above a thousand. It is not if all are plain
     numbers, and one such as 1,23 shows the decimal mark.
     """
-    if not regex_mask(column, THOUSAND).any():
+    cells = shapes(column)
+    if not regex_mask(cells, THOUSAND).any():
         return False
-    return not (regex_mask(column, _PLAIN).all() and regex_mask(column, _DECIMAL).any())
+    return not (regex_mask(cells, _PLAIN).all() and regex_mask(cells, _DECIMAL).any())
 
 
 def other_numbers_mask(column: ArrowColumn, numbers: Sequence[float]) -> NDArray[np.bool_]:
@@ -75,13 +94,8 @@ def exact_text_mask(column: ArrowColumn, text: str) -> NDArray[np.bool_]:
     """
     if not is_text(column):
         return np.asarray(column.is_null(nan_is_null=not text)) & (text == "")
-    column = column.fill_null("")
-    if text:
-        has_text = np.array(compute.match_substring(column, text))
-        trimmed = compute.utf8_trim_whitespace(column.filter(pa.array(has_text)))
-        has_text[has_text] = np.asarray(compute.equal(trimmed, text))
-        return has_text
-    return np.asarray(compute.or_(compute.equal(column, ""), compute.utf8_is_space(column)))
+    trimmed = compute.utf8_trim_whitespace(_filled(column))
+    return np.asarray(compute.equal(trimmed, pa.scalar(text, column.type)))
 
 
 def equal_to(column: ArrowColumn, text: str) -> NDArray[np.bool_]:

@@ -65,17 +65,16 @@ class ColumnReader:
 
     def numbers(self, dtype: type[np.generic] = np.float32) -> Values:
         """Returns finite numbers. In place of float32, they have float64 if they need it."""
-        if arrow_columns.is_numeric(self._cells):
+        if arrow_columns.is_text(self._cells):
+            # Do not trim the column first, because trimming takes longer than reading the numbers.
+            plain = self._cast(self._cells, whole=False)
+            values = self._required_numbers(whole=False) if plain is None else Values(plain)
+        elif arrow_columns.is_numeric(self._cells):
             values = Values(np.asarray(self._cells.to_numpy()))
-        elif not arrow_columns.is_text(self._cells):
+        else:
             kind = self._cells.type
             what = "dates" if pa.types.is_temporal(kind) else f"cells of type {kind}"
             self._refuse(0, f"the column has {what}, not numbers. {self._remedies.other_column()}")
-        # Do not trim the column first, because trimming takes longer than reading the numbers.
-        elif (plain := self._cast(self._cells, whole=False)) is not None:
-            values = Values(plain)
-        else:
-            values = self._required_numbers(whole=False)
         if dtype is not np.float32:
             return Values(self._finite(values.array.astype(dtype, copy=False)), values.unit)
         array = self._finite(as_floats(values.array))
@@ -267,8 +266,8 @@ class ColumnReader:
 
     def _finite(self, array: NDArray[Any]) -> NDArray[Any]:
         """Returns the array. Raises: UserError for the first row with NaN or infinity."""
-        if len(wrong := np.flatnonzero(~np.isfinite(array))):
-            row = int(wrong[0])
+        if not (is_finite := np.isfinite(array)).all():
+            row = int(is_finite.argmin())
             cell = str(self.trimmed[row])
             self._refuse(
                 row, f"{cell} is not a finite 32-bit number. {self._remedies.correct(cell)}"
@@ -284,7 +283,8 @@ class ColumnReader:
     def _warn_of_lost_digits(self, array: NDArray[Any]) -> None:
         """Warn if 007 is read as a number, or if a whole number is too long for the dtype."""
         first = self._cells[:SAMPLE_ROWS]
-        if arrow_columns.is_text(first) and arrow_columns.has_codes(first):
+        has_whole = (np.rint(array[:SAMPLE_ROWS]) == array[:SAMPLE_ROWS]).any()
+        if has_whole and arrow_columns.is_text(first) and arrow_columns.has_codes(first):
             code = next(filter(_CODE.fullmatch, compute.utf8_trim_whitespace(first).to_pylist()))
             self._warn(f"{code} is read as {int(code)}")
         for row in np.flatnonzero(np.abs(array) >= EXACT_IN_FLOAT32)[:_LONG].tolist():

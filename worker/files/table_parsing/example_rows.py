@@ -216,13 +216,13 @@ def _is_total(sheet: Sheet, rows: NDArray[np.int64]) -> bool:
     """Returns whether the last row contains totals. In such a row, the first cell with text has a
     word such as ``total``. Also, at least one cell is missing, or is the sum or mean of its column.
     """
-    first = _cells(sheet, rows[0])
     last = _cells(sheet, rows[-1])
     label = next((place for place, cell in enumerate(last) if cell), 0)
     if not TOTAL.fullmatch(_label(last)):
         return False
     if arrow_columns.exact_text_mask(sheet.columns[label], last[label]).sum() > 1:
         return False  # the word occurs in other rows, too
+    first = _cells(sheet, rows[0])
     lacks = any(not cell and above for cell, above in zip(last, first, strict=True))
     return lacks or any(
         _sums_up(column) for columns in _numbers(_read(sheet, rows)) for column in columns

@@ -185,10 +185,9 @@ class FileTable:
         marks: set[str] = set()
         for place in places:
             if arrow_columns.is_text(self.sheet.columns[place]):
-                column = arrow_columns.cells_of(self.sheet.columns[place], self.rows).fill_null("")
-                marks |= cell_parsing.decimal_marks(
-                    compute.utf8_trim_whitespace(column).unique().to_pylist()
-                )
+                column = arrow_columns.cells_of(self.sheet.columns[place], self.rows)
+                shapes = compute.utf8_trim_whitespace(arrow_columns.shapes(column))
+                marks |= cell_parsing.decimal_marks(arrow_columns.texts(shapes))
         return marks
 
     def place_of(self, name: str) -> int:
