@@ -2,7 +2,7 @@
 
 import os
 
-from fluffle.worker.datasets.cache import home_folder
-
 if os.path.expanduser("~") == "~":  # Bokeh cannot be imported by a user without a home folder
+    from fluffle.worker.datasets.cache import home_folder
+
     os.environ["HOME"] = str(home_folder())

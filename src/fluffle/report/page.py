@@ -7,6 +7,7 @@ import math
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import matplotlib as mpl
 from jinja2 import Environment, PackageLoader, StrictUndefined
@@ -16,9 +17,7 @@ from fluffle.base.logs import warn
 from fluffle.base.output_files import check_own_file, explain_os_errors
 from fluffle.monitor.machine_table import machine_table, machine_warnings
 from fluffle.monitor.site_table import site_table
-from fluffle.organiser.study_table.columns_and_caption import tables_of
 from fluffle.organiser.study_table.model_selection import FINDINGS, choices_among
-from fluffle.organiser.study_table.rows import StudyResult
 from fluffle.report import tables
 from fluffle.report.costs import target_of
 from fluffle.report.figures import PICTURES, Picture
@@ -33,7 +32,6 @@ from fluffle.report.series import (
     repeats_of,
     series_of,
 )
-from fluffle.report.study_figures import figures_of, save_study_figures
 from fluffle.report.style import RC, EmptyFigure, check_figure_files, inline, save
 from fluffle.report.tuned_values import tuning_caption
 from fluffle.results.code_variants import differing_tests_warning
@@ -42,6 +40,9 @@ from fluffle.schemas import UserError
 from fluffle.schemas.settings import CostTable
 from fluffle.tabular.html import as_html
 from fluffle.tabular.table import PrintedTable
+
+if TYPE_CHECKING:
+    from fluffle.report.study_part import StudyPart
 
 _log = logging.getLogger(__name__)
 
@@ -74,7 +75,7 @@ def write_report(
     if names:
         runs = rename_runs(runs, names)
     studies = _studies(folders)
-    drawn = [one.name for one in PICTURES] + [n for one in studies for n in figures_of(one)]
+    drawn = [one.name for one in PICTURES] + [n for one in studies for n in one.figure_names]
     check_figure_files(out, drawn)
     for name in (PAGE, INTERACTIVE):
         check_own_file(out / name, lambda content: _OURS.encode() in content)
@@ -83,33 +84,25 @@ def write_report(
         page = out / PAGE
         sections, left_out = _draw(runs, out)
         moving = write_interactive(runs, _title(runs), out)
-        parts = [_study_part(one, out) for one in studies]
+        parts = [one.draw(out) for one in studies]
         text = _render(runs, sections, left_out, parts, note, interactive=moving is not None)
         page.write_text(text, encoding="utf-8")
     return page
 
 
-def _studies(folders: Sequence[Path]) -> list[StudyResult]:
+def _studies(folders: Sequence[Path]) -> list[StudyPart]:
     """Returns the tables that ``fluffle study table`` has made of these runs."""
     if not any((folder / FINDINGS).exists() for folder in folders):
         return []
+    # It imports a site's code and the broker's, which other reports do not need.
+    from fluffle.report.study_part import StudyPart
+
     try:
         choices = choices_among(folders)
-        return [StudyResult(one) for one in choices if one.versions[0].findings()]
+        return [StudyPart(one) for one in choices if one.versions[0].findings()]
     except UserError as error:
         _log.warning(f"The report lacks the table of the chosen model. {error}")
         return []
-
-
-def _study_part(result: StudyResult, out: Path) -> dict[str, object]:
-    # It imports a site's code and the broker's, which other reports do not need.
-    from fluffle.organiser.patient_table.table import PatientTable
-
-    return {
-        "patients": PatientTable(result.choice),
-        "tables": tables_of(result),
-        "figures": [(n, Markup(inline(svg, n))) for n, svg in save_study_figures(result, out)],
-    }
 
 
 def _machines_part(run: RunData) -> tuple[str, PrintedTable, list[str]] | None:

@@ -96,6 +96,7 @@ RC: Any = {
     "svg.hashsalt": "fluffle",
     "pdf.fonttype": 42,
     "figure.dpi": 150,
+    **dict.fromkeys(("figure.autolayout", "figure.constrained_layout.use"), False),
 }
 
 
@@ -247,8 +248,8 @@ def save(figure: Figure, folder: Path, name: str) -> str:
     choose_fonts(figure)
     with mpl.rc_context(RC), without_glyph_warnings():
         figure.savefig(svg, format="svg", metadata={"Date": None})
-        # The layout is final, and computing it again takes as long as drawing.
-        figure.set_layout_engine("none")
+        # The layout is final. With any engine, even "none", Matplotlib draws a figure twice.
+        figure.set_layout_engine(None)
         figure.savefig(pdf, format="pdf", metadata={"CreationDate": None})
     # Half of a figure would not be recognised as Fluffle's.
     replace_file(folder / f"{name}.svg", svg.getvalue(), durable=False)
