@@ -181,7 +181,7 @@ class Rounds:
         there = self._stragglers.total(answered)
         others = self._stragglers.total(name for name in missing if name not in answered)
         if missing and (there < others or not self._has_fresh or self._has_queue(now)):
-            return Quorum(False, _wait_for(missing, min(missing.values())))
+            return Quorum(False, _wait_for(missing, _next_change(missing.values())))
         return Quorum(True, self._grace(missing, there, now) or self._behind(missing, now))
 
     def _grace(self, missing: Mapping[str, float], there: float, now: float) -> Wait | None:
@@ -209,14 +209,10 @@ class Rounds:
             return None
         limit = max(max(until[name], roster[name].limit) for name in names)
         reason: Reason = "behind" if run.version or self._is_on else "second"
-        return Wait(reason, names, min(until[name] for name in names), limit)
+        return Wait(reason, names, _next_change(until[name] for name in names), limit)
 
     def _missing(self, now: float) -> dict[str, float]:
-        """Returns the clients that can still answer, and until when each counts as present.
-
-        Under the virtual clock, a presence ends with every answer, and the round is judged again.
-        So this method calls no function for a client that is at work.
-        """
+        """Returns the clients that can still answer, and until when each counts as present."""
         run = self._run
         roster = run.turns.roster
         answered = run.buffer.held.clients if self._is_on else ()
@@ -276,6 +272,12 @@ class Rounds:
         run = self._run
         places = run.experiment.in_flight - len(run.buffer.held.clients)
         return slots <= min(len(run.turns.open), places if self.has_spares(now) else inf)
+
+
+def _next_change(presences: Iterable[float]) -> float:
+    """Returns when enough presences have ended to judge a wait again."""
+    ends = sorted(presences)
+    return ends[int(_CHANGE * len(ends))]
 
 
 def _wait_for(names: Iterable[str], until: float) -> Wait:

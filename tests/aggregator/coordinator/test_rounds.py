@@ -1,6 +1,8 @@
 """The clients of the default strategy start together, as long as waiting pays."""
 
+import cProfile
 import heapq
+import pstats
 import random
 from collections import Counter
 from itertools import count, pairwise
@@ -255,3 +257,15 @@ def test_a_random_run_ends_and_keeps_a_set_quorum(seed):
     assert run.published == sorted(run.published)
     if keys:  # a version is larger only if it has waited for clients that are far behind
         assert min(run.sizes) == keys["quorum"]
+
+
+@pytest.mark.slow
+def test_the_work_of_a_round_grows_about_like_its_clients():
+    def calls(clients):
+        rng = random.Random(0)
+        with cProfile.Profile() as profile:
+            Run([abs(rng.gauss(0, 10)) for _ in range(clients)], versions=2)
+        entries = pstats.Stats(profile).stats.items()
+        return sum(found[0] for (file, *_), found in entries if "coordinator" in file)
+
+    assert calls(2000) < 6 * calls(500)
