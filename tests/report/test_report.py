@@ -303,6 +303,8 @@ def test_participation_shows_who_counts_more_often(real: RunData) -> None:
     (axes,) = figure.axes
     heights = [bar.get_height() for bar in axes.patches]
     assert heights == pytest.approx([9 / 5, 3 / 5, 3 / 5])
+    # Between two groups, a bar would hide that of another run
+    assert [bar.get_center()[0] for bar in axes.patches] == pytest.approx([2, 6, 9])
     (label,) = figure.legends[0].get_texts()
     assert label.get_text() == "real: 3 of 5 clients have a counted update"
 

@@ -109,7 +109,10 @@ def failures_by_reason(ledger: LedgerReader, length: int) -> dict[str, int]:
     the same beginning count as one. length: how many characters of a reason are compared.
     """
     rows = ledger.query(
-        "SELECT substr(reason, 1, ?), TOTAL(times) FROM failures GROUP BY 1 ORDER BY 2 DESC", length
+        "SELECT substr(reason, 1, ?) || CASE WHEN length(reason) > ? THEN '…' ELSE '' END,"
+        " TOTAL(times) FROM failures GROUP BY 1 ORDER BY 2 DESC",
+        length,
+        length,
     )
     return {reason: int(times) for reason, times in rows}
 

@@ -13,10 +13,12 @@ def show(folder: Path, json: options.OneLine = False) -> None:
     from rich.console import Console
 
     from fluffle.aggregator.ledger.experiment_and_environment import read_environments
+    from fluffle.aggregator.ledger.run_life import Recorded, life_in
+    from fluffle.aggregator.ledger.view import open_ledger
     from fluffle.config.differences import format_value, not_defaults
     from fluffle.monitor.machine_table import machine_warnings, print_machines
     from fluffle.monitor.result_rows import result_rows
-    from fluffle.monitor.stall_diagnosis import rejected_text
+    from fluffle.monitor.stall_diagnosis import rejected_text, why_nobody_leads
     from fluffle.monitor.terminal_display import metric_rows, print_in_two_columns, status_text
     from fluffle.run_object import Run
     from fluffle.schemas.metrics.client_spread import OF_SITES
@@ -29,6 +31,8 @@ def show(folder: Path, json: options.OneLine = False) -> None:
         about = {"summary": summary, "clock": run.clock, "settings": settings}
         print_json(about | {"environments": environments})
         return
+    with open_ledger(run.folder) as ledger:
+        without_leader = why_nobody_leads(life_in(run.folder, Recorded.of(ledger)))
     rejected = rejected_text(summary["updates_rejected"])
     lost = f"{rejected}, {summary['failures']:,} failures"
     virtual_s = summary["virtual_s"]
@@ -36,6 +40,7 @@ def show(folder: Path, json: options.OneLine = False) -> None:
     rows = [
         ("run", summary["run_id"]),
         ("status", status_text(summary)),
+        *([("waits", without_leader)] if without_leader else []),
         ("clock", run.clock),
         ("versions", f"{summary['versions']:,}"),
         ("updates", f"{summary['updates_counted']:,} counted, {lost}"),

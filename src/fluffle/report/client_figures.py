@@ -95,7 +95,7 @@ def participation(runs: list[RunData]) -> Figure:
         if len(runs) > _SIDE_BY_SIDE:
             axes.plot(places, share, **style.marker(index), **style.line(index))
         else:
-            places += (index - (len(runs) - 1) / 2) * width
+            places = places.round() + (index - (len(runs) - 1) / 2) * width
             axes.bar(places, share, width * 0.92, **style.bar(index))
     handles = list(axes.containers) or style.legend_handles(len(runs))
     axes.axhline(1, color=style.INK, linewidth=1, linestyle=(0, (4, 2)))

@@ -20,6 +20,7 @@ from fluffle.commands.status import folder_status
 from fluffle.monitor.live.run_snapshot import RunReading
 from fluffle.results.completion import completions
 from fluffle.schemas import UserError
+from tests.cli import says
 from tests.runs import write_run
 
 #: A leader with a forked child, which lives until its input ends.
@@ -68,6 +69,7 @@ def test_a_run_lives_as_long_as_its_newest_leader(tmp_path: Path) -> None:
         standby.wait()
         assert status(folder) == "interrupted"
         assert fl.load(folder).status == folder_status(folder)["status"] == "running"
+        assert "The aggregator is gone" in says("show", folder)
     resumed = leading(folder)
     assert status(folder) == "running"
     with open_ledger(folder):  # a reader keeps the ledger from being sealed
