@@ -127,6 +127,10 @@ class Dispatcher:
         """Returns whether the turn with this id may still be answered, however old it is."""
         return name in self._records and not self._records[name].is_abandoned
 
+    def is_resuming(self, now: float) -> bool:
+        """Returns whether updates for an earlier leader may still be arriving."""
+        return now < self._resumes_at
+
     def due(self, client: str) -> float:
         """Returns when the workers that report this client's turn should answer; inf if unknown."""
         turn = self._turns.open_turn_of(client) if self._records else None
@@ -161,7 +165,7 @@ class Dispatcher:
         """Learn from an update, before its turn is closed."""
         if not self._records or (turn := self._turns.open_turn_of(update.client)) is None:
             return
-        if now < self._resumes_at:  # further updates for the earlier leader may wait
+        if self.is_resuming(now):
             self._resumes_at = max(self._resumes_at, now + LOOK_S)
         record = self._record_of(turn, now)
         record.attempts.pop(update.worker, None)
@@ -411,7 +415,7 @@ class Dispatcher:
     def _must_wait(self, name: str, now: float) -> bool:
         first, until = self._starving
         is_behind = now < until and name != first and first in self._records
-        return now < self._resumes_at or (is_behind and not self._records[first].attempts)
+        return self.is_resuming(now) or (is_behind and not self._records[first].attempts)
 
     def _has_sent_suspect(self) -> bool:
         """Turns that have died in the slots of one worker must be tried apart."""

@@ -136,7 +136,8 @@ class Rounds:
         if run.experiment.has_grace:
             least = min(2, run.experiment.in_flight)
             held = run.buffer.held
-            if run.experiment.task.clients and not self._recent_s and now < run.timers.deadline:
+            is_new = run.experiment.task.clients and not self._recent_s
+            if (is_new and now < run.timers.deadline) or self._dispatcher.is_resuming(now):
                 least = run.experiment.in_flight  # after a restart, the others get new turns first
             if len(held.clients) < least or held.updates < run.experiment.min_updates:
                 return Quorum(is_reached=False)

@@ -48,6 +48,8 @@ _log = logging.getLogger(__name__)
 _LOOK_UP_S = 0.5
 #: A slot that has passed all waiting turns takes none for this time, in seconds.
 _PASS_S = 1.0
+#: After an outage, a slot waits for so many looks to learn whether the leader is a new one.
+_LEADER_LOOKS = 8
 
 
 class Slot:
@@ -91,6 +93,8 @@ class Slot:
             _log.warning(f"ignored a turn that cannot be read: {error}")
             self._port.ack(delivery)
             return
+        if isinstance(assignment, Assignment) and delivery.follows_outage:
+            self._await_leader(assignment)
         if not isinstance(assignment, Assignment) or self._news.is_finished(assignment):
             self._port.ack(delivery)
             return
@@ -125,6 +129,18 @@ class Slot:
         if assignment.plan is not None and not self._stop.is_set():
             self._runner.compile_ahead(assignment.plan)
         self._runner.wait_simulated(turn.pause_s, assignment.run)
+
+    def _await_leader(self, assignment: Assignment) -> None:
+        """A restarted broker hands out all turns again, also those whose updates are on their way.
+        If the leader has restarted too, its first model makes these turns void.
+        """
+        if self._worker.returned.has_tried(assignment):
+            return
+        for _ in range(_LEADER_LOOKS):
+            if steps.verdict(assignment, self._runner.newest_model()) == "drop":
+                return
+            if self._stop.wait(_LOOK_UP_S):
+                return
 
     def _may_be_deadly(self, assignment: Assignment, delivery: Delivery) -> bool:
         """The broker would carry a turn that kills its worker to all the others."""

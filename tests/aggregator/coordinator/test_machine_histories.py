@@ -125,3 +125,19 @@ def test_displays_count_only_the_workers_that_the_coordinator_hears():
     history.scale_down(1000)
     history.play(100)
     assert presence.workers == 1
+
+
+def test_after_a_restart_a_round_waits_for_the_updates_that_are_on_their_way():
+    pool = [Machine(f"w{number}", 8, 1.0 if number < 4 else 1.1) for number in range(CLIENTS)]
+    history = History({}, pool, seconds=10.0)
+    while len(history.unacked) < 4:
+        history.tick()
+    # A worker that only uploads reports no turn to the new leader.
+    uploads = [(machine, machine.held) for machine in pool[4:]]
+    for machine in pool:
+        machine.held = None
+    history.restart()
+    for machine, held in uploads:
+        machine.held = held
+    history.play(versions=1)
+    assert len(history.stored) == CLIENTS
