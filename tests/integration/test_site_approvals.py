@@ -188,7 +188,10 @@ def test_a_site_learns_why_its_updates_did_not_count(wards: Federation) -> None:
     keys = ("admission.max_examples=5", "aggregation.deadline_s=1.0")
     lead = wards.lead("new", "out", *(word for key in keys for word in ("--set", key)))
     wait_until(lambda: "was not counted (too_many_examples: the update" in site.output, lead, site)
+    # The reply comes at once, and the verdict with the next model.
+    wait_until(lambda: logged(folder, "verdict"), lead, site)
     says("site", "leave", folder)
+    assert site.wait() == 0
     assert ": 0 of " in site.output
     assert logged(folder, "verdict")[0]["state"] == "too_many_examples"
 
