@@ -79,7 +79,7 @@ from fluffle.schemas.messages import FromWorker, StateRequest
 from fluffle.schemas.metrics.site_metrics import is_mean
 from fluffle.schemas.tensors import spec
 from fluffle.schemas.wire.field_types import is_site
-from fluffle.schemas.wire.headers import COPY, EVERYBODY, MAX_DELIVERIES, ONLY_FOR, PASSED, RETURNED
+from fluffle.schemas.wire.headers import COPY, EVERYBODY, ONLY_FOR, PASSED, RETURNED
 from fluffle.schemas.wire.protocol import REFUSES_PROTOCOL
 from fluffle.schemas.wire.rejection_reasons import REASONS
 from fluffle.schemas.wire.worker_news import MAX_ENTRIES, worker_key
@@ -443,8 +443,6 @@ class Leader:
         headers: dict[str, int | str] = {COPY: 1} if effect.needs_other_worker else {}
         if self.coordinator.phase == "initialising":  # these turns come with a plan
             headers |= self._participants.task_headers
-        elif self._participants.has_real_workers:
-            headers[MAX_DELIVERIES] = 2 if effect.only_for is None else 1
         if effect.only_for:
             headers[ONLY_FOR] = " ".join(map(worker_key, effect.only_for[:MAX_ENTRIES]))
         elif self._participants.has_real_workers:

@@ -184,8 +184,6 @@ class Delivery:
     receipt: object
     #: Whether this is an event: it is already acked, and no decision depends on it.
     is_event: bool = False
-    #: Whether this turn has come back just after a reconnect, so the broker may have restarted.
-    follows_outage: bool = False
 
 
 class AggregatorPort(Protocol):

@@ -36,8 +36,9 @@ from fluffle.schemas.wire.worker_news import MAX_ENTRIES
 
 #: The time between two looks at the open turns, in seconds.
 LOOK_S = 0.5
-#: A turn that may have killed its worker waits so many seconds for the report of this crash.
-_CRASH_REPORT_S = 5.0
+#: A lost turn waits so many seconds if it may have killed its worker, for the report of this crash.
+#: With noise, it waits for its worker's report or update.
+_NEWS_S = 5.0
 #: A deadly client gets another try after so many seconds, and then ever more rarely.
 _FIRST_PARDON_S = 600.0
 #: A turn starves if each other client has had so many turns since its issue.
@@ -205,9 +206,9 @@ class Dispatcher:
         needs_other_worker = bool(record.attempts or record.failed_on)
         if self.adds_noise:  # the turn then waits only for other workers' attempts
             record.attempts.pop(worker, None)
-        self._unsent[turn.assignment_id] = _Unsent(
-            needs_other_worker, 1, now + was_lost * _CRASH_REPORT_S
-        )
+        waits = was_lost and (record.is_doubtful or self.adds_noise)
+        record.is_doubtful |= was_lost
+        self._unsent[turn.assignment_id] = _Unsent(needs_other_worker, 1, now + waits * _NEWS_S)
         self._give_precedence(turn, record, now)
 
     def _give_precedence(self, turn: Assignment, record: TurnRecord, now: float) -> None:
@@ -406,6 +407,7 @@ class Dispatcher:
                 if suspect.is_deadly(workers) or (suspect.count > 1 and self._has_sent_suspect()):
                     continue
                 only_for = tuple(suspect.candidates(workers))
+                record.is_doubtful = True
             del self._unsent[name]
             self._note_queued(record, now)
             retries = [turn.model_copy(update={"version": version})] * unsent.number

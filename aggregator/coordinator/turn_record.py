@@ -47,6 +47,8 @@ class TurnRecord:
     waited_at: float = -inf
     is_unseen: bool = True
     is_requeued: bool = False
+    #: Whether it was lost before, or workers have died on its client.
+    is_doubtful: bool = False
     attempts: dict[str, Attempt] = field(default_factory=dict)
     failed_on: set[str] = field(default_factory=set)
     #: How often new turns have waited for this one.

@@ -59,8 +59,6 @@ _MAX_DEAF_S = 3600.0
 #: After a turn of another protocol, a worker takes none for so many seconds, unless a model of its
 #: own protocol arrives. It cannot wait for this alone, because a new run begins with a turn.
 _REST_S = 30.0
-#: For so many seconds after a reconnect, a turn that comes back has ``follows_outage``.
-_AFTER_OUTAGE_S = 5.0
 
 
 class RabbitMQWorkerPort(Port):
@@ -258,8 +256,7 @@ class RabbitMQWorkerPort(Port):
                 self._leave_to_others(turn)
             else:
                 self._expect_model(turn.envelope)
-                is_soon = time.monotonic() < self._consuming.reconnected_at + _AFTER_OUTAGE_S
-                return dataclasses.replace(turn, follows_outage=is_soon and turn.delivery_count > 0)
+                return turn
         return None
 
     def _leave_to_others(self, turn: Delivery) -> None:

@@ -39,8 +39,6 @@ ELAPSED_MS = "elapsed_ms"
 
 #: The turn is a retry or a speculative attempt. A worker that has already tried it passes.
 COPY = "copy"
-#: After so many deliveries without an answer, a worker returns the turn instead of training it.
-MAX_DELIVERIES = "max_deliveries"
 #: The ``worker_key``s of those that may train the turn. The others pass.
 ONLY_FOR = "only_for"
 #: Its value if every worker of this protocol may.
@@ -50,7 +48,7 @@ EVERYBODY = "*"
 
 #: The worker has not trained the turn, and leaves it to the others.
 PASSED = "passed"
-#: With ``PASSED``: the turn has had its ``MAX_DELIVERIES``, and may have killed these workers.
+#: With ``PASSED``: the broker has delivered the turn before, and it may have killed that worker.
 RETURNED = "returned"
 
 # ---- of an update

@@ -178,7 +178,7 @@ class History:
             machine.held = message
         elif not is_old:
             key = turn.assignment_id, self.epoch
-            was_lost = message.deliveries >= (2 if sent.only_for is None else 1)
+            was_lost = message.deliveries > 0
             is_for_others = sent.only_for and machine.name not in sent.only_for
             if was_lost or is_for_others or (sent.needs_other_worker and key in machine.tried):
                 machine.passes_until = self.now + 1

@@ -406,20 +406,6 @@ def test_a_leader_goes_on_with_updates_while_its_turns_cannot_leave(
     assert {turn.envelope.body for turn in turns} == {b"turn 1", b"turn 2"}
 
 
-def test_a_turn_that_comes_back_after_a_reconnect_says_so(rabbit, proxy, ports):
-    leader = ports.leader(rabbit.broker)
-    worker = ports.worker(RabbitMQBroker(proxy.url, rabbit.topology.federation))
-    leader.assign([Envelope(b"first"), Envelope(b"second")], 600)
-    assert not worker.receive_assignment(PATIENCE_S).follows_outage
-    proxy.reset()
-    follows = {}
-    while len(follows) < 2:
-        turn = worker.receive_assignment(PATIENCE_S)
-        follows[bytes(turn.envelope.body)] = turn.follows_outage
-        worker.ack(turn)
-    assert follows == {b"first": True, b"second": False}
-
-
 def test_turns_that_were_not_confirmed_are_published_again(rabbit, proxy, ports):
     # Given a leader whose network swallows what it says
     leader = ports.leader(RabbitMQBroker(proxy.url, rabbit.topology.federation))

@@ -32,7 +32,7 @@ from fluffle.schemas import (
     Message,
     Plan,
 )
-from fluffle.schemas.wire.headers import COPY, EVERYBODY, MAX_DELIVERIES, ONLY_FOR
+from fluffle.schemas.wire.headers import COPY, EVERYBODY, ONLY_FOR
 from fluffle.schemas.wire.worker_news import worker_key
 from fluffle.worker.engines.registry import make_slot_trainer
 from fluffle.worker.services import turn as steps
@@ -48,8 +48,6 @@ _log = logging.getLogger(__name__)
 _LOOK_UP_S = 0.5
 #: A slot that has passed all waiting turns takes none for this time, in seconds.
 _PASS_S = 1.0
-#: After an outage, a slot waits for so many looks to learn whether the leader is a new one.
-_LEADER_LOOKS = 8
 
 
 class Slot:
@@ -93,12 +91,10 @@ class Slot:
             _log.warning(f"ignored a turn that cannot be read: {error}")
             self._port.ack(delivery)
             return
-        if isinstance(assignment, Assignment) and delivery.follows_outage:
-            self._await_leader(assignment)
         if not isinstance(assignment, Assignment) or self._news.is_finished(assignment):
             self._port.ack(delivery)
             return
-        if self._may_be_deadly(assignment, delivery):
+        if self._was_lost(assignment, delivery):
             self._worker.shutdown.submit(
                 passed_turn(assignment, self._worker.worker_id, was_lost=True)
             )
@@ -130,27 +126,20 @@ class Slot:
             self._runner.compile_ahead(assignment.plan)
         self._runner.wait_simulated(turn.pause_s, assignment.run)
 
-    def _await_leader(self, assignment: Assignment) -> None:
-        """A restarted broker hands out all turns again, also those whose updates are on their way.
-        If the leader has restarted too, its first model makes these turns void.
+    def _was_lost(self, assignment: Assignment, delivery: Delivery) -> bool:
+        """Only the leader knows whether a turn that comes back still needs a training. Its update
+        may be on its way, with noise that must not be drawn again, or it may kill each worker.
         """
-        if self._worker.returned.has_tried(assignment):
-            return
-        for _ in range(_LEADER_LOOKS):
-            if steps.verdict(assignment, self._runner.newest_model()) == "drop":
-                return
-            if self._stop.wait(_LOOK_UP_S):
-                return
+        if assignment.kind != "train" or not delivery.delivery_count:
+            return False
+        return not (self._worker.returned.has_tried(assignment) or self._is_void(assignment))
 
-    def _may_be_deadly(self, assignment: Assignment, delivery: Delivery) -> bool:
-        """The broker would carry a turn that kills its worker to all the others."""
-        most = delivery.envelope.headers.get(MAX_DELIVERIES)
-        is_often = isinstance(most, int) and delivery.delivery_count >= most
-        return is_often and not self._worker.returned.has_tried(assignment)
+    def _is_void(self, assignment: Assignment) -> bool:
+        return steps.verdict(assignment, self._runner.newest_model()) == "drop"
 
     def _lacks_room(self, assignment: Assignment) -> bool:
         standby = self._worker.standby
-        if standby is None or steps.verdict(assignment, self._runner.newest_model()) == "drop":
+        if standby is None or self._is_void(assignment):
             return False
         return not standby.admits(assignment, self._stop)
 
@@ -160,7 +149,7 @@ class Slot:
         is_for_others = only_for != EVERYBODY and worker_key(self._worker.worker_id) not in only_for
         if not (is_tried or is_for_others or self._news.must_back_off(assignment)):
             return False
-        return steps.verdict(assignment, self._runner.newest_model()) != "drop"
+        return not self._is_void(assignment)
 
     def _pass(self, assignment: Assignment, delivery: Delivery) -> None:
         """Leave a turn to the other workers. The slot pauses only when a turn comes round again.

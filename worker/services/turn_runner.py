@@ -30,7 +30,6 @@ from fluffle.schemas import (
     Tensors,
 )
 from fluffle.schemas.messages import ModelNotice, model_order
-from fluffle.schemas.tables.dp_sgd import may_add_noise
 from fluffle.schemas.weights.rounded_model import as_received
 from fluffle.worker.engines.gpu_faults import (
     UnusableGpu,
@@ -84,11 +83,6 @@ class SlotTurn:
     state: Tensors = field(default_factory=dict)
     #: For how long the simulated client is idle after the turn.
     pause_s: float = 0.0
-
-    @property
-    def came_back(self) -> bool:
-        """Whether the broker has delivered the turn before."""
-        return self.delivery.delivery_count > 0
 
 
 class TurnRunner:
@@ -215,11 +209,6 @@ class TurnRunner:
         self, turn: SlotTurn, step: steps.TrainClient
     ) -> ClientUpdate | BaseException | steps.TooOld | None:
         plan, client = step.model.plan, step.assignment.client
-        if turn.came_back and may_add_noise(plan.dp_sgd, plan.update or ()):
-            # Another worker may have answered, or may still train. Only the aggregator knows.
-            worker = self._worker.worker_id
-            self._worker.shutdown.submit(passed_turn(step.assignment, worker, was_lost=True))
-            return None
         is_secret = plan.dp_sgd is not None
         try:
             self._worker.gpu.check(plan, self._trainers.of, client)
@@ -313,14 +302,8 @@ class TurnRunner:
 
     def _warn_lost_state(self, turn: SlotTurn) -> None:
         client = turn.assignment.client
-        if turn.came_back or self._is_outdated(turn.assignment.run):
-            # The client may have trained several further turns, so this turn's state may already be
-            # deleted.
-            _log.info(
-                f"The broker delivered the turn of client {client} again. The client may have "
-                "answered this turn before"
-            )
-            return
+        if self._is_outdated(turn.assignment.run):
+            return  # the client may have trained further turns, which have deleted this state
         _log.warning(
             f"client {client} has trained before, but this worker does not find its state. The "
             "client starts with a new state. If the aggregator's log says that the states stay "

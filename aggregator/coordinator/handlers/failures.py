@@ -80,7 +80,8 @@ class FailureHandler:
 
     def handle_pass(self, answer: ClientFailed, was_lost: bool, now: float) -> Iterator[Effect]:
         """Handle a worker's answer that it leaves a turn to the others."""
-        if failure := self._by_worker.passed(answer, was_lost, now):
+        is_own = answer.run == self._run.stamp  # an earlier leader's turn may have the same id
+        if is_own and (failure := self._by_worker.passed(answer, was_lost, now)):
             yield from self._record(failure, now)
         else:
             yield SkipFailure(answer.update_id)

@@ -17,7 +17,6 @@ import time
 from collections import Counter
 from collections.abc import Callable, Sequence
 from functools import partial
-from math import inf
 
 import pika
 from pika.adapters.select_connection import IOLoop
@@ -129,8 +128,6 @@ class Link:
         self._refused_backoff = refused_backoff()
         self._settled = threading.Event()  # connected for the first time, or refused
         self._has_held = False  # a connection has lasted for HOLDS_S
-        #: A time of ``time.monotonic``.
-        self.reconnected_at = -inf
         self._refusal: Exception | None = None
         self._last_error = ""
         self._closing = False
@@ -265,7 +262,6 @@ class Link:
             return
         if self._settled.is_set():
             self.inform("connected again")
-            self.reconnected_at = time.monotonic()
         self.connection = connection
         self.server_version = str((connection.server_properties or {}).get("version", ""))
         self._has_met_broker = True

@@ -141,3 +141,27 @@ def test_after_a_restart_a_round_waits_for_the_updates_that_are_on_their_way():
         machine.held = held
     history.play(versions=1)
     assert len(history.stored) == CLIENTS
+
+
+def lose(history, turn):
+    """Returns how often the turn enters the queue at once, after a worker has returned it."""
+    for held in [one for one in history.queue if one.turn.assignment_id == turn.assignment_id]:
+        history.queue.remove(held)
+    history.take(history.coordinator.on_pass(turn.passed_by("w0"), history.now, was_lost=True))
+    return sum(one.turn.assignment_id == turn.assignment_id for one in history.queue)
+
+
+def test_only_a_turn_that_is_lost_again_waits_for_the_report_of_a_crash():
+    history = History(ROUNDS, machines(2))
+    turn = history.queue[0].turn
+    assert [lose(history, turn), lose(history, turn)] == [1, 0]
+    assert history.play(seconds=20, versions=1).models.keys() == {0, 1}
+
+
+def test_a_new_leader_ignores_a_returned_turn_with_the_id_of_its_own():
+    history = History(ROUNDS, machines(2))
+    old = history.queue[0].turn
+    history.restart()
+    history.play(seconds=2)
+    assert old.assignment_id in history.coordinator.turns.open
+    assert lose(history, old) == 0

@@ -39,6 +39,7 @@ from fluffle.schemas import (
 from fluffle.schemas.messages import state_name
 from fluffle.schemas.tensors import model_groups
 from fluffle.schemas.weights.client_states import STATE_TENSOR, unpack_state
+from fluffle.schemas.wire.headers import PASSED
 from fluffle.schemas.wire.worker_news import WorkerNews
 from fluffle.worker.services.client_state_store import ClientStates
 from fluffle.worker.services.turn import verdict
@@ -166,7 +167,8 @@ class Watch:
         if isinstance(message, Evaluation):
             return self._has("evaluations WHERE version = ?", message.version)
         if isinstance(message, ClientFailed):
-            if self._world.setting.machines and message.client.isdecimal():
+            is_pooled = self._world.setting.machines and message.client.isdecimal()
+            if is_pooled or PASSED in envelope.headers:
                 return True  # other workers may try its turn, and a new leader issues all turns
             return self._has("failures WHERE assignment_id = ?", message.update_id)
         return self._has("updates WHERE update_id = ?", envelope.message_id)

@@ -110,11 +110,12 @@ class NeverAcks:
 
 
 @pytest.mark.parametrize("has_answered", [True, False])
+@pytest.mark.parametrize("has_noise", [True, False])
 @pytest.mark.timeout(60)
-def test_a_turn_with_noise_gets_one_update_whenever_its_worker_is_lost(
-    tmp_path: Path, has_answered: bool
+def test_a_turn_gets_one_update_whenever_its_worker_is_lost(
+    tmp_path: Path, has_answered: bool, has_noise: bool
 ) -> None:
-    steps = [{"kind": "clip", "norm": 1.0}, {"kind": "noise", "std": 0.1}]
+    steps = [{"kind": "clip", "norm": 1.0}, *[{"kind": "noise", "std": 0.1}] * has_noise]
     tables = EXPERIMENT.model_dump(exclude_unset=True) | {"update": steps}
     broker, sent = EmbeddedBroker(), Counter[str]()
     run = RunContext(Experiment.model_validate(tables), tmp_path, run_id="run", initial=WEIGHTS)
