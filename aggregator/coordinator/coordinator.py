@@ -163,7 +163,8 @@ class Coordinator:
             takes_any_extras(strategy, experiment),
             takes_submodels=hasattr(strategy, "for_client"),
         )
-        known = [*chain(checkpoint.firsts, *checkpoint.recent, checkpoint.buffered)]
+        last = [*chain(*checkpoint.recent, checkpoint.buffered)]
+        known = checkpoint.firsts + last
         self.straggler_wait = straggler_wait = StragglerWait(
             experiment, known, lambda: state.buffer.remembers
         )
@@ -172,7 +173,8 @@ class Coordinator:
         )
         self._failures = failures = FailedTrainings(experiment.concurrency)
         self.workers = workers = Workers()
-        self._dispatcher = dispatcher = Dispatcher(experiment, self.turns, workers, liveness.hangs)
+        dispatcher = Dispatcher(experiment, self.turns, workers, liveness.hangs, last)
+        self._dispatcher = dispatcher
         rounds = Rounds(state, workers, dispatcher, straggler_wait, checkpoint.buffered)
         self.rounds = rounds
         by_worker = WorkerFailures(self.turns, workers, dispatcher)

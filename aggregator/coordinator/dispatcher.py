@@ -20,7 +20,7 @@ from math import inf
 from typing import NamedTuple
 
 from fluffle.aggregator.coordinator.blame import MAX_CRASHES, Crashes
-from fluffle.aggregator.coordinator.effects import NO_WORKER, NoteSpeculation
+from fluffle.aggregator.coordinator.effects import NO_WORKER, NoteSpeculation, UpdateRecord
 from fluffle.aggregator.coordinator.hang_detection import HangDetector
 from fluffle.aggregator.coordinator.liveness import WORKER_REPORTED_S
 from fluffle.aggregator.coordinator.turn_durations import TurnDurations
@@ -32,6 +32,7 @@ from fluffle.schemas import Assignment, ClientFailed, ClientUpdate, Event, Exper
 from fluffle.schemas.codec import one_line
 from fluffle.schemas.hang_timeout import FIRST_REPORT_S, LONGEST_S
 from fluffle.schemas.tables.dp_sgd import may_add_noise
+from fluffle.schemas.wire.field_types import is_site
 from fluffle.schemas.wire.worker_news import MAX_ENTRIES
 
 #: The time between two looks at the open turns, in seconds.
@@ -43,6 +44,8 @@ _NEWS_S = 5.0
 _FIRST_PARDON_S = 600.0
 #: A turn starves if each other client has had so many turns since its issue.
 _MAX_AHEAD = 4
+#: A new leader learns the workers' speeds from at most so many updates.
+_EARLIER = 1000
 
 
 class Route(NamedTuple):
@@ -71,8 +74,14 @@ class Dispatcher:
     """The records of the open turns."""
 
     def __init__(
-        self, experiment: Experiment, turns: Turns, workers: Workers, hangs: HangDetector
+        self,
+        experiment: Experiment,
+        turns: Turns,
+        workers: Workers,
+        hangs: HangDetector,
+        earlier: Iterable[UpdateRecord],
     ) -> None:
+        """earlier: the last updates that earlier leaders have counted, oldest first."""
         #: Whether two updates of a turn could have different noise, and so reveal more than one.
         self.adds_noise = may_add_noise(experiment.dp_sgd, experiment.update_steps)
         #: As ``WorkerNews.finished_turns``.
@@ -92,6 +101,7 @@ class Dispatcher:
         self._workers = workers
         self._hangs = hangs
         self._durations = TurnDurations()
+        self._earlier = deque((one for one in earlier if not is_site(one.client)), _EARLIER)
         self._records: dict[str, TurnRecord] = {}
         self._unsent: dict[str, _Unsent] = {}
         self._suspects: dict[str, _Suspect] = {}
@@ -111,6 +121,8 @@ class Dispatcher:
             self.look_at = now + LOOK_S
             for turn, _ in self._turns.open.values():
                 self._record_of(turn, now)
+            while self._earlier:
+                self._durations.add(self._earlier.popleft(), 0.0, {}, now)
         self._has_slots_since = now
         if resumes:
             self._resumes_at = now + FIRST_REPORT_S
@@ -174,10 +186,9 @@ class Dispatcher:
             record.is_unseen |= not record.attempts
             return
         self._note_taken(turn.assignment_id, record)
-        reported_s = update.train_s + (update.download_s or 0.0) + (update.upload_s or 0.0)
         since = max(record.sent_at, record.waited_at, self._has_slots_since)
         losers = {name: now - attempt.began_at for name, attempt in record.attempts.items()}
-        self._durations.add(update, max(reported_s, now - since), losers, now)
+        self._durations.add(update, now - since, losers, now)
 
     def counted(self, update: ClientUpdate) -> None:
         """Note an update that makes all other trainings of its turn useless."""

@@ -16,7 +16,7 @@ from math import exp, inf, log
 from statistics import fmean
 from typing import NamedTuple
 
-from fluffle.schemas import ClientUpdate
+from fluffle.schemas.wire.update_facts import UpdateFacts
 from fluffle.schemas.wire.worker_news import MAX_ENTRIES
 
 #: The fit uses so many turns, and passes over them so often for each new one.
@@ -76,12 +76,16 @@ class TurnDurations:
         return worker in self._last
 
     def add(
-        self, update: ClientUpdate, seconds: float, losers: Mapping[str, float], now: float
+        self, update: UpdateFacts, seen_s: float, losers: Mapping[str, float], now: float
     ) -> None:
-        """Note a turn's time. losers: for how long other workers have trained it in vain."""
+        """Note a turn's time.
+
+        seen_s: the leader's own measure, or 0. losers: how long others have trained it in vain.
+        """
+        transfers_s = (update.download_s or 0.0) + (update.upload_s or 0.0)
         work = self._work.pop(update.client, None) or _Factor(log(max(1, update.examples)))
         self._work[update.client] = work
-        times = {update.worker: (update.train_s, seconds - update.train_s)}
+        times = {update.worker: (update.train_s, max(transfers_s, seen_s - update.train_s))}
         for worker, at_least_s in losers.items():
             last = self._last.get(worker)
             known_s, overhead_s = (

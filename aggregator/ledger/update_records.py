@@ -23,6 +23,8 @@ COLUMNS = {name: name for name in _FIELDS} | {"received_bytes": "bytes_down"}
 _JSON = ("metrics", "norms")
 _fields = attrgetter(*COLUMNS)
 
+#: After a restart, admission compares the columns, and the dispatcher knows the workers' links.
+_NEEDED = ("columns", "download_s", "upload_s")
 _OPTIONAL_TABLE = (
     "CREATE TABLE IF NOT EXISTS optional_facts (update_id TEXT PRIMARY KEY, facts TEXT NOT NULL)"
 )
@@ -92,19 +94,17 @@ def delete_buffered(db: sqlite3.Connection) -> None:
 
 
 def _select(db: sqlite3.Connection, where: str, *parameters: object) -> list[UpdateRecord]:
-    """Of the optional facts, the records have only ``columns``, which admission compares."""
+    """Of the optional facts, the records have only those in ``_NEEDED``."""
     facts = "NULL"
     if has_table(db, "optional_facts"):
-        facts = (
-            "(SELECT facts FROM optional_facts"
-            " WHERE update_id = updates.update_id AND facts LIKE '%columns%')"
-        )
+        facts = "(SELECT facts FROM optional_facts WHERE update_id = updates.update_id)"
     query = f"SELECT {', '.join(COLUMNS.values())}, {facts} FROM updates WHERE {where}"
     records = []
     for *row, told in db.execute(query, parameters).fetchall():
         values = dict(zip(COLUMNS, row, strict=True)) | dict.fromkeys(update_facts.OPTIONAL)
         values |= {name: json.loads(values[name]) for name in _JSON}
-        values["columns"] = update_facts.from_json(told).get("columns")
+        optional = update_facts.from_json(told)
+        values |= {name: optional.get(name) for name in _NEEDED}
         records.append(UpdateRecord.unchecked(values))
     return records
 

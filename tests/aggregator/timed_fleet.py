@@ -59,15 +59,17 @@ class Training:
 
 
 class Fleet:
-    """sizes: each client's work. noise: by which share the time of a training varies."""
+    """sizes: each client's work. noise: by which share the time of a training varies.
+    earlier: a fleet whose updates the ledger has.
+    """
 
-    def __init__(self, machines, sizes, tables=(), noise=0.0, seed=0):
+    def __init__(self, machines, sizes, tables=(), noise=0.0, seed=0, earlier=None):
         run = {"experiment": {"versions": 10**6}, "evaluation": {"every_updates": 0}}
         tables = run | {"task": {"clients": len(sizes)}} | dict(tables)
         experiment = Experiment.model_validate(tables)
-        self.coordinator = Coordinator(
-            experiment, make_strategy(experiment), RUN, effects.ResumeState()
-        )
+        self.versions = []
+        ledger = effects.ResumeState(recent=earlier.versions if earlier else [])
+        self.coordinator = Coordinator(experiment, make_strategy(experiment), RUN, ledger)
         self.machines, self.sizes, self.noise = [], sizes, noise
         self.rng = random.Random(seed)
         self.now, self.timer = 0.0, inf
@@ -261,6 +263,8 @@ class Fleet:
                         self.made_at.append(self.now)
                     self.model = model
                     self.news, self.news_at = self.coordinator.news_for_workers(self.now), self.now
+                case effects.MakeVersion(version) if version:
+                    self.versions.append(self.coordinator.buffer.closed)
                 case effects.Assign(turns):
                     self.queue += [(turn, effect) for turn in turns]
                 case effects.Hold(update_id):

@@ -1,6 +1,7 @@
 """On machines that differ, a round takes about as long as with the best placement of its turns."""
 
 import random
+from dataclasses import replace
 from statistics import fmean
 
 import pytest
@@ -94,3 +95,15 @@ def test_no_round_ends_just_before_the_answer_of_a_known_machine(seconds, seed):
         if one.counts and 3 <= one.version < 20:
             began, ended = fleet.made_at[one.version : one.version + 2]
             assert not 0 < one.ended + one.machine.transfer_s - ended < 0.15 * (ended - began)
+
+
+def test_a_new_leader_knows_the_speeds_from_the_ledger():
+    def named():
+        return [replace(one, name=f"w{number}") for number, one in enumerate(unequal())]
+
+    earlier = Fleet(named(), [1] * 4, COHORTS)
+    earlier.play(4)
+    fleet = Fleet(named(), [1] * 4, earlier=earlier)
+    assert max(fleet.play(5)) < 1.2 * best_s(fleet.machines, 4)
+    assert [len(updates) for updates in fleet.versions] == [4] * 5
+    assert sum(one.machine.train_s == 12 for one in fleet.trainings) <= 1

@@ -50,6 +50,15 @@ def test_a_version_and_what_it_counts_are_there_after_reopening(tmp_path: Path) 
     assert summarise(again)["bytes_up"] == 77
 
 
+def test_the_next_leader_gets_the_times_of_the_last_turns(tmp_path: Path) -> None:
+    times = {"train_s": 4.0, "download_s": 0.5, "upload_s": 0.8}
+    record = update_record(1).model_copy(update=times)
+    with closing(opened(tmp_path)) as ledger:
+        ledger.make_version(made(0), {}, 0.0, keep=3)
+        ledger.make_version(made(1, record), {}, 0.0, keep=3)
+    assert opened(tmp_path).load().recent == [[record]]
+
+
 def test_an_update_cannot_be_counted_twice(tmp_path: Path) -> None:
     ledger = opened(tmp_path)
     ledger.make_version(made(0), {}, 0.0, keep=3)
