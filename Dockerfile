@@ -1,12 +1,12 @@
 # This image can run every service. `docker build --build-arg TENSORFLOW=gpu .` adds CUDA.
 # `docker build --target aggregator .` builds a small image for services that do not train: aggregator,
 # helper and watch. requirements/ has the exact version and hash of each package. PYTHON_IMAGE is the
-# base image. It can have a digest: python:3.11.14-slim-bookworm@sha256:…
+# base image. It can have a digest: python:3.14.8-slim-bookworm@sha256:…
 # PIP_INDEX_URL names a mirror for pip.
 #
 # `--build-arg PROJECT=my-project` adds the packages of a project below this folder, but not its code or
 # data: docs/rabbitmq.md, "Your own project".
-ARG PYTHON_IMAGE=python:3.11-slim-bookworm
+ARG PYTHON_IMAGE=python:3.14-slim-bookworm
 
 FROM ${PYTHON_IMAGE} AS wheel
 ARG PIP_INDEX_URL
@@ -47,7 +47,7 @@ RUN list=$(PYTHONPATH=src python choose_list.py /project "$TENSORFLOW") \
     && mv /project/requirements-aggregator.txt /
 
 # The virtual environment keeps pip out of the image. Without bytecode, the image is a third smaller.
-# Tests of packages are deleted, too, and so is zstandard's backend for PyPy, which has 12 MB.
+# Tests of packages are deleted, too.
 FROM ${PYTHON_IMAGE} AS small
 ARG PIP_INDEX_URL
 ENV PIP_NO_CACHE_DIR=1 PIP_PYTHON=/opt/fluffle/bin/python
@@ -56,7 +56,6 @@ RUN python -m venv --without-pip /opt/fluffle \
     && pip install --no-compile --require-hashes --requirement /tmp/requirements.txt
 COPY --from=wheel /wheel /tmp/wheel
 RUN pip install --no-compile --no-deps /tmp/wheel/*.whl \
-    && rm -f /opt/fluffle/lib/python*/site-packages/zstandard/_cffi.*.so \
     && find /opt/fluffle -type d -name tests -prune -exec rm -r {} +
 COPY --from=lists /project /requirements-aggregator.txt /tmp/project/
 RUN [ ! -s /tmp/project/requirements-aggregator.txt ] || { \

@@ -1,6 +1,6 @@
 # `make help` lists all commands.
 SHELL := /bin/bash
-# The Python for .venv. Default: python3, or another one if TensorFlow does not support it.
+# The Python for .venv. Default: python3, or python3.14 if python3 is another version.
 PYTHON ?=
 VENV := .venv
 BIN := $(VENV)/bin
@@ -14,14 +14,6 @@ INSTALLED := $(VENV)/$(EXTRA)-$(if $(LOCKED),locked,newest).stamp
 DEV := $(INSTALLED:.stamp=-dev.stamp)
 # The environment of `make test-extras`. Flower needs other versions of some packages than .venv has.
 EXTRAS := .venv-extras
-# PyTorch is not in extras.txt, because its builds for CPUs and for GPUs have different hashes.
-TORCH := torch==2.13.0
-# These need PyTorch, so they are not there either.
-LANGUAGE := accelerate==1.16.0 peft==0.22.0 transformers==5.27.1
-LIGHTNING := lightning==2.6.6 torchmetrics==1.9.0
-SCANS := monai==1.6.2
-# The oracle and the peer of DP-SGD.
-OPACUS := opacus==1.6.0
 # The environment of `make test-bus`, which has TensorFlow with CUDA.
 CUDA := .venv-cuda
 ARGS ?=
@@ -208,14 +200,10 @@ $(DEV): $(INSTALLED) requirements/dev.txt
 
 $(EXTRAS)/installed.stamp $(CUDA)/installed.stamp: override LOCKED := 1
 
-# PyTorch's build for CPUs is several GB smaller, and the stand-in for GPUs needs it. PyPI lacks it, so
-# unless pip has another source, uv takes it from PyTorch's makers.
-$(EXTRAS)/installed.stamp: pyproject.toml requirements/extras.txt Makefile
+$(EXTRAS)/installed.stamp: pyproject.toml requirements/extras.txt
 	@$(environment)
 	@echo "installing into $(EXTRAS) …"
 	@$(call install,,extras)
-	@$(PIP) install $(TORCH)+cpu 2> /dev/null || $(@D)/bin/uv pip install --quiet --python $(@D) --torch-backend cpu $(TORCH)
-	@$(PIP) install $(TORCH) $(LANGUAGE) $(LIGHTNING) $(SCANS) $(OPACUS)
 	@touch $@
 
 $(CUDA)/installed.stamp: pyproject.toml requirements/gpu.txt

@@ -20,7 +20,7 @@ x-fluffle: &fluffle
     args:
       PROJECT: ${PROJECT:-}
       TENSORFLOW: ${TENSORFLOW:-cpu}
-      PYTHON_IMAGE: ${PYTHON_IMAGE:-python:3.11-slim-bookworm}
+      PYTHON_IMAGE: ${PYTHON_IMAGE:-python:3.14-slim-bookworm}
       PIP_INDEX_URL:
   pull_policy: build # at every start, so that no old code runs. Docker's cache makes it quick
   entrypoint: python -P -m fluffle.commands.container

@@ -7,10 +7,8 @@ its file is deleted. The file's disk space is free when its last array is gone.
 
 from __future__ import annotations
 
-import ctypes
 import logging
 import mmap
-import os
 import secrets
 import tempfile
 import weakref
@@ -35,15 +33,6 @@ _HELD_BYTES = MIB
 #: How the name of a spilled file ends. Such a name may be deleted at any time.
 SPILLED = ".spilled.tmp"
 
-# Before Python 3.13, the module mmap keeps each file open, and a process may open only few files.
-_libc = ctypes.CDLL(None, use_errno=True)
-_RANGE = (ctypes.c_void_p, ctypes.c_size_t)
-_libc.mmap.argtypes = (*_RANGE, ctypes.c_int, ctypes.c_int, ctypes.c_int, ctypes.c_long)
-_libc.mmap.restype = ctypes.c_void_p
-_libc.munmap.argtypes = _RANGE
-_libc.madvise.argtypes = (*_RANGE, ctypes.c_int)
-_FAILED = ctypes.c_void_p(-1).value
-
 
 class MappedFile(NamedTuple):
     """The name that a file had when it was mapped, and its bytes."""
@@ -52,34 +41,20 @@ class MappedFile(NamedTuple):
     body: memoryview
 
 
-class _Mapping:
-    """The bytes of a file, for NumPy."""
+class _Mapping(mmap.mmap):
+    """The bytes of a file."""
 
-    def __init__(self, file: IO[bytes], path: Path | None) -> None:
-        """Raises: OSError if the file system cannot map files."""
-        size = os.fstat(file.fileno()).st_size
-        address = _libc.mmap(None, size, mmap.PROT_READ, mmap.MAP_SHARED, file.fileno(), 0)
-        if address == _FAILED:
-            raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
-        weakref.finalize(self, _libc.munmap, address, size).atexit = False
-        self._range = address, size
-        self._held = 0
-        self.path = path
-        #: The ``_layout`` of the file's tensors.
-        self.layout: object = None
-        self.__array_interface__ = {
-            "version": 3,
-            "data": (address, True),
-            "shape": (size,),
-            "typestr": "|u1",
-        }
+    path: Path | None = None
+    #: The ``_layout`` of the file's tensors.
+    layout: object = None
+    _held = 0
 
     def have_read(self, size: int) -> None:
         self._held += size
         if self._held >= _HELD_BYTES:
             self._held = 0
             # The whole file, because the system also maps the neighbours of what is read.
-            _libc.madvise(*self._range, mmap.MADV_DONTNEED)
+            self.madvise(mmap.MADV_DONTNEED)
 
 
 def is_large(tensors: Tensors) -> bool:
@@ -91,9 +66,10 @@ def map_tensors(file: IO[bytes], path: Path | None) -> Tensors:
     """Returns the tensors of a file that ``codec.packed`` has made. The file may then be closed,
     but must never change. Raises: OSError.
     """
-    mapping = _Mapping(file, path)
-    tensors = unpack(np.asarray(mapping).data)[1] or {}
-    mapping.layout = _layout(tensors)
+    # Without trackfd, the file is not kept open. A process may open only few files.
+    mapping = _Mapping(file.fileno(), 0, access=mmap.ACCESS_READ, trackfd=False)
+    tensors = unpack(memoryview(mapping))[1] or {}
+    mapping.path, mapping.layout = path, _layout(tensors)
     return tensors
 
 
@@ -102,7 +78,7 @@ def file_of(tensors: Tensors) -> MappedFile | None:
     mapping = next(map(_mapping_of, tensors.values()), None)
     if mapping is None or mapping.path is None or mapping.layout != _layout(tensors):
         return None
-    return MappedFile(mapping.path, np.asarray(mapping).data)
+    return MappedFile(mapping.path, memoryview(mapping))
 
 
 def spill_to_disk(tensors: Tensors, folder: Path | None, is_named: bool = False) -> Tensors:

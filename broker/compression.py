@@ -8,11 +8,10 @@ keeps about two thirds of its size. A model gains as much only as its difference
 from __future__ import annotations
 
 import numpy as np
-import zstandard
 
 from fluffle.base.sizes import MIB
 from fluffle.schemas.codec import Buffer
-from fluffle.schemas.transforms.entropy_coding import compressor, decompressor
+from fluffle.schemas.transforms.entropy_coding import DAMAGED, compress_sections, decompressor
 
 _PLANES = 4
 #: A part is padded so that it shrinks at most by this factor. Otherwise, a sender could fill the
@@ -32,12 +31,8 @@ def is_slow(size: int, seconds: float) -> bool:
 def compress(body: Buffer) -> bytes:
     """Returns the compressed bytes, which may be more than before."""
     values = np.frombuffer(body, np.uint8)
-    stream = compressor()
-    packed = b""
-    for plane in range(_PLANES):
-        packed += stream.compress(values[plane::_PLANES].tobytes())
-        packed += stream.flush(zstandard.COMPRESSOBJ_FLUSH_BLOCK)
-    return (packed + stream.flush()).ljust(len(values) // _MOST_GAIN, b"\0")
+    packed = compress_sections(values[plane::_PLANES] for plane in range(_PLANES))
+    return packed.ljust(len(values) // _MOST_GAIN, b"\0")
 
 
 def decompress(packed: Buffer, size: int) -> bytes:
@@ -51,6 +46,6 @@ def decompress(packed: Buffer, size: int) -> bytes:
             if len(section := stream.read(len(plane))) < len(plane):
                 return b""
             plane[:] = np.frombuffer(section, np.uint8)
-    except zstandard.ZstdError:
+    except DAMAGED:
         return b""
     return values.tobytes()

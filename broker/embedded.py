@@ -16,7 +16,6 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import TypeVar
 
 from fluffle.base.sizes import MIB, human_bytes
 from fluffle.broker.errors import Closed, LeadershipLost, MessageTooLarge, Recalled
@@ -27,8 +26,6 @@ from fluffle.schemas import GlobalModel
 from fluffle.schemas.codec import MAX_BODY_BYTES
 from fluffle.schemas.weights.model_differences import DownloadSizes
 from fluffle.schemas.weights.rounded_model import is_rounded, saved_bytes
-
-T = TypeVar("T")
 
 #: The header that identifies a request for a state.
 _REPLY_TO = "reply_to"
@@ -116,7 +113,7 @@ class EmbeddedBroker:
         while self._rejected_bytes > self._max_rejected_bytes:
             self._rejected_bytes -= self._rejected.popleft().size
 
-    def soon(self, get: Callable[[], T | None], timeout_s: float) -> T | None:
+    def soon[T](self, get: Callable[[], T | None], timeout_s: float) -> T | None:
         """Call ``get`` until it returns a result; returns this result, or None after
         ``timeout_s`` (0: call it only once).
 

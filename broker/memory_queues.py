@@ -31,7 +31,7 @@ class NewestModelQueue:
         """Add a model; returns whether it is newer than all earlier ones."""
         try:
             offered = model_order(envelope.headers)
-        except (KeyError, TypeError, ValueError):
+        except KeyError, TypeError, ValueError:
             return False
         if any(not 0 <= part <= _HIGHEST for part in offered):
             return False

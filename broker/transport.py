@@ -149,7 +149,7 @@ class Envelope:
         try:
             model = self.message()
             announced_order = model_order(self.headers)
-        except (DecodeError, KeyError, TypeError):
+        except DecodeError, KeyError, TypeError:
             return None
         if not isinstance(model, GlobalModel) or announced_order != model_order(model.headers()):
             return None

@@ -8,13 +8,13 @@ list=$(basename "${1:-cpu.txt}")
 # A Python without pip has lost its packages, for example in an upgrade of the system.
 which_python='import sys; print(sys.base_prefix, sys.version_info[:2])'
 installed=$(.venv/bin/python -c "import pip; $which_python" 2>/dev/null) || installed=
-python=python3
-[ -z "$installed" ] || python=.venv/bin/python
+python=$(command -v python3.14 || echo python3)
+case $installed in *"(3, 14)") python=.venv/bin/python ;; esac
 python=${PYTHON:-$python}
 
 [ -f "$list" ] || { echo "There is no list $list. Choose one of:" *.txt >&2; exit 2; }
-"$python" -c 'import sys; sys.exit(not (3, 11) <= sys.version_info < (3, 15))' \
-  || { echo "Fluffle needs Python 3.11 to 3.14. Name one, as in PYTHON=python3.12 sh $0" >&2; exit 2; }
+"$python" -c 'import sys; sys.exit(sys.version_info[:2] != (3, 14))' \
+  || { echo "Fluffle needs Python 3.14. Name it, as in PYTHON=python3.14 sh $0" >&2; exit 2; }
 $(command -v sha256sum || echo shasum -a 256) --check --quiet SHA256SUMS
 [ ! -d wheels ] || export PIP_NO_INDEX=1 PIP_FIND_LINKS=wheels
 # This folder may still have the wheel of another release.

@@ -8,14 +8,10 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable, Collection
 from functools import wraps
-from typing import ParamSpec, TypeVar
 
 from fluffle.base.errors import UserError, closest_name
 from fluffle.base.list_arguments import as_lists
 from fluffle.schemas.experiment import Experiment
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 #: A counterpart -> the other words for it. A counterpart is an ``argument=``, which counts only in
 #: a function that has it, or a ``table.key``, or sentences. ``package.*`` stands for its objects.
@@ -179,7 +175,7 @@ def advice_for_object(given: object) -> str:
     return advice_for("estimator") if {"fit", "get_params"} <= {*dir(given)} else ""
 
 
-def explains_arguments(function: Callable[P, T]) -> Callable[P, T]:
+def explains_arguments[**P, T](function: Callable[P, T]) -> Callable[P, T]:
     """Decorates a public function, so that it names the counterpart of an unknown argument, and
     takes no dict for a list.
     """

@@ -78,7 +78,7 @@ def _axes_of(index: object, shape: tuple[int, ...], said: str) -> list[_Runs]:
 def _runs_of(axis: object, length: int, said: str) -> _Runs:
     try:
         positions = np.arange(length)[axis] if isinstance(axis, slice) else np.asarray(axis)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         positions = np.asarray(None)
     if positions.ndim != 1 or (positions.size and positions.dtype.kind not in "iu"):
         raise UserError(f"{said} has an axis that is neither a slice nor a list of whole numbers.")
@@ -102,12 +102,12 @@ def is_valid_submodel(text: str, model: Tensors) -> bool:
     """Returns whether a received text names a submodel of this model."""
     try:
         tensors = _read(text)
-    except (ValueError, zlib.error):
+    except ValueError, zlib.error:
         return False
     return all(
         name in model
         and len(axes) == model[name].ndim
-        and all(map(_are_within, axes, model[name].shape))
+        and all(map(_are_within, axes, model[name].shape, strict=False))
         for name, axes in tensors.items()
     )
 

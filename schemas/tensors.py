@@ -12,12 +12,13 @@ from __future__ import annotations
 import hashlib
 import re
 from collections.abc import Mapping, Sequence
+from typing import Any
 
 import ml_dtypes
 import numpy as np
 from numpy.typing import NDArray
 
-Array = NDArray[np.generic]
+Array = NDArray[Any]
 Tensors = dict[str, Array]
 #: Name -> (dtype, shape).
 Spec = dict[str, tuple[str, tuple[int, ...]]]

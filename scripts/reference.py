@@ -117,9 +117,7 @@ def commands_page() -> str:
 
 
 def _command(name: str, command: Any) -> Command:
-    types = get_type_hints(
-        command.callback.__wrapped__
-    )  # typer's command has none from Python 3.14 on
+    types = get_type_hints(command.callback.__wrapped__)  # typer's command has none
     shown = [p for p in command.params if not getattr(p, "hidden", False)]
     arguments = [_word(p, types) for p in shown if p.param_type_name == "argument"]
     options = ["[OPTIONS]"] if len(shown) > len(arguments) else []

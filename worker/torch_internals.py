@@ -51,8 +51,7 @@ def uncompiled() -> Any:
     """Returns a context without ``torch.compile``, whose few recompilations trials would use up."""
     import torch
 
-    may_compile = "torch._dynamo" in sys.modules  # to import it takes seconds
-    if may_compile and hasattr(torch.compiler, "set_stance"):  # since PyTorch 2.6
+    if "torch._dynamo" in sys.modules:  # to import it takes seconds
         return torch.compiler.set_stance("force_eager")
     return nullcontext()
 

@@ -6,25 +6,25 @@ checker accepts anything for these names. They tell readers what a function take
 
 from __future__ import annotations
 
-from typing import Any, TypeAlias
+from typing import Any
 
 #: Inputs or targets of a model: an array or a tensor, or a dict, list or tuple of them. The first
 #: axis of each array counts the examples.
-Nested: TypeAlias = Any
+type Nested = Any
 #: One array of inputs or targets: an array of NumPy, a table of pandas, or a tensor.
-Leaf: TypeAlias = Any
+type Leaf = Any
 #: A value in the compiled code of an engine, TensorFlow or JAX. (``fluffle.Tensors`` is something
 #: else: the named NumPy arrays of a model or an update.)
-Tensor: TypeAlias = Any
+type Tensor = Any
 #: The gradient of one weight: a tensor, or ``tf.IndexedSlices`` for an embedding. None if the loss
 #: does not depend on the weight.
-Gradient: TypeAlias = Any
+type Gradient = Any
 #: A variable of Keras or TensorFlow, such as a weight of a model.
-Variable: TypeAlias = Any
+type Variable = Any
 #: A function that ``tf.function`` has compiled.
-Graph: TypeAlias = Any
+type Graph = Any
 #: A loss or a metric as Keras's ``compile`` takes it: a name, a function or an object. For a model
 #: with several outputs, also a list or a dict of them.
-LossOrMetric: TypeAlias = Any
+type LossOrMetric = Any
 #: The cells of one column of a table, as an array of pyarrow.
-ArrowColumn: TypeAlias = Any
+type ArrowColumn = Any

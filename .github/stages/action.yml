@@ -1,9 +1,6 @@
 name: Stages
 description: Runs stages of .ci/run as root, which some tests need for network namespaces.
 inputs:
-  python:
-    description: The version of Python.
-    required: true
   stages:
     description: The names of the stages. Without names, all stages run.
 runs:
@@ -11,7 +8,7 @@ runs:
   steps:
     - uses: actions/setup-python@v6
       with:
-        python-version: ${{ inputs.python }}
+        python-version-file: .python-version
     - uses: mamba-org/setup-micromamba@v2
       with:
         # The stage readme runs it as another user.

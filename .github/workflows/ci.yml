@@ -17,26 +17,19 @@ concurrency:
 
 jobs:
   linux:
-    name: ${{ matrix.stages || 'All stages' }}, Python ${{ matrix.python }}
+    name: ${{ matrix.stages || 'All stages' }}
     runs-on: ubuntu-24.04
     timeout-minutes: 90
     strategy:
       fail-fast: false
       matrix:
-        include:
-          - { python: "3.11", stages: "" }
-          - { python: "3.12", stages: install quick slow }
-          - { python: "3.13", stages: install quick slow }
-          - { python: "3.14", stages: install quick slow }
-          - { python: "3.13", stages: newest }
-          - { python: "3.11", stages: oldest chaos }
+        stages: ["", newest, oldest chaos]
     steps:
       - uses: actions/checkout@v6
         with:
           fetch-depth: 0 # some tests run the previous release
       - uses: ./.github/stages
         with:
-          python: ${{ matrix.python }}
           stages: ${{ matrix.stages }}
 
   parts:
@@ -63,7 +56,6 @@ jobs:
           fetch-depth: 0
       - uses: ./.github/stages
         with:
-          python: "3.11"
           stages: install ${{ matrix.part }}
 
   others:
@@ -85,5 +77,5 @@ jobs:
       - uses: actions/checkout@v6
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.13"
+          python-version-file: .python-version
       - run: .ci/run ${{ matrix.stages }}

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Container, Iterable, Sequence
-from typing import TypeVar
 
 import numpy as np
 
@@ -21,7 +20,6 @@ from fluffle.schemas.wire.field_types import is_site
 Arrival = Callable[[str, float], float]
 
 NEVER = float("inf")
-T = TypeVar("T")
 
 
 def sample_cohort(key: bytes, version: int, clients: int, rate: float) -> list[str]:
@@ -176,7 +174,7 @@ class Selector:
             self._duration(record),
         )
 
-    def _guarded(self, action: Callable[[], T]) -> T:
+    def _guarded[T](self, action: Callable[[], T]) -> T:
         return call_plugin("selection", self.selection, action)
 
     def _check(self, chosen: Sequence[str], size: int, may: Callable[[str], bool]) -> None:

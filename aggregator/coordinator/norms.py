@@ -99,7 +99,7 @@ def _squared(values: Array, base: Array | None) -> float:
         numbers = flat[:count] if other is None else flat[:count] - other[:count]
         rows = numbers.reshape(-1, 1, _BLOCK)
         for square in (rows @ rows.transpose(0, 2, 1)).reshape(-1).tolist():
-            total += square  # since Python 3.12, sum() rounds differently
+            total += square  # sum() would round differently
         flat, other = flat[count:], None if other is None else other[count:]
     rest = flat if other is None else flat - other
     total += float(rest.dot(rest))

@@ -28,7 +28,7 @@ def stored_rows(folder: Path) -> dict[str, Row]:
         return {client: dict(row) for client, row in rows.items()}
     except FileNotFoundError:
         return {}
-    except (OSError, ValueError, TypeError, AttributeError):
+    except OSError, ValueError, TypeError, AttributeError:
         raise UserError(f"{path} is damaged. Remove the file.") from None
 
 

@@ -13,7 +13,6 @@ import sqlite3
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import closing, contextmanager
 from pathlib import Path
-from typing import TypeVar
 
 from pydantic import ValidationError
 
@@ -29,8 +28,6 @@ from fluffle.aggregator.ledger.schema import migrate
 from fluffle.aggregator.ledger.wal_check import examine_log
 from fluffle.base.errors import describe
 from fluffle.schemas import DecodeError, Experiment, UserError
-
-T = TypeVar("T")
 
 _log = logging.getLogger(__name__)
 
@@ -102,7 +99,7 @@ def is_torn(folder: Path) -> bool:
             return True
         with closing(LedgerReader(folder)) as ledger:
             return ledger.query("PRAGMA quick_check") != [("ok",)]
-    except (NoRun, DamagedLedger):
+    except NoRun, DamagedLedger:
         return True
     except UserError as error:
         return isinstance(error.__cause__, sqlite3.DatabaseError)
@@ -110,7 +107,7 @@ def is_torn(folder: Path) -> bool:
         return False
 
 
-def read_each_run(folders: Iterable[Path], read: Callable[[Path], T]) -> list[T]:
+def read_each_run[T](folders: Iterable[Path], read: Callable[[Path], T]) -> list[T]:
     """Call ``read`` for each run folder, and return the results. If a folder cannot be read, the
     reason is logged and the folder is left out.
 
@@ -166,7 +163,7 @@ def _wrong_meta(meta: Mapping[str, object], file: Path) -> str | None:
             if key == "experiment":
                 raise UnknownExperiment(file, error) from error
             return f"{key} is invalid"
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             return f"{key} is missing or invalid"
     return None
 

@@ -48,7 +48,6 @@ _PACKAGES = (
     "msgpack",
     "pydantic",
     "pika",
-    "zstandard",
     "keras",
     "tensorflow",
     "tensorflow-cpu",
@@ -110,7 +109,7 @@ def recorded_inputs(folder: Path) -> list[Path]:
 def _input_names(folder: Path) -> set[str]:
     try:
         return {*map(str, json.loads((folder / _INPUTS).read_bytes()))}
-    except (OSError, ValueError, TypeError):
+    except OSError, ValueError, TypeError:
         return set()
 
 
@@ -144,7 +143,7 @@ def read_environments(folder: Path) -> list[dict[str, Any]]:
     """
     try:
         found = json.loads((folder / ENVIRONMENT).read_text(encoding="utf-8"))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return []
     return found if isinstance(found, list) and all(isinstance(e, dict) for e in found) else []
 

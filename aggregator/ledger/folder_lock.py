@@ -19,7 +19,7 @@ def leading(folder: Path) -> Iterator[bool]:
         is_alone = True
         try:
             fcntl.lockf(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except (BlockingIOError, PermissionError):
+        except BlockingIOError, PermissionError:
             is_alone = False
         fcntl.lockf(file, fcntl.LOCK_SH)
         yield is_alone

@@ -66,7 +66,7 @@ def read_rentals(folder: Path) -> list[Rental]:
     """Returns the rentals of all commands. Without a readable file, there are none."""
     try:
         return _RENTALS.validate_json((folder / HOSTS).read_bytes())
-    except (OSError, ValidationError):
+    except OSError, ValidationError:
         return []
 
 

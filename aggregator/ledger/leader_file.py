@@ -80,7 +80,7 @@ def last_leader(folder: Path) -> LeaderRecord | None:
             place = _place(folder, file)
             line, _, end = file.read().partition(b"\n")
         record = LeaderRecord.model_validate_json(line)
-    except (OSError, ValidationError):
+    except OSError, ValidationError:
         return None
     record.has_left = end == _LEFT
     record.is_alive = life_lock.is_there(is_locked, record.host)

@@ -85,7 +85,7 @@ def stages_of(folder: Path, meta: dict[str, str]) -> list[ProvenanceStage]:
         return [*map(with_split_rules, _STAGES.validate_python(json.loads(path.read_bytes())))]
     except FileNotFoundError:
         pass
-    except (OSError, ValueError):
+    except OSError, ValueError:
         _log.warning("%s is damaged, so changes of the run's code and data are not noticed", path)
     if meta.get("epoch", "0") == "0":
         return []

@@ -91,7 +91,7 @@ def origin_of(folder: Path) -> RollbackSource | None:
         return None
     try:
         return RollbackSource.model_validate_json((folder / ROLLBACK / _ORIGIN).read_bytes())
-    except (OSError, ValidationError):
+    except OSError, ValidationError:
         raise UserError(
             f"{folder / ROLLBACK / _ORIGIN} is missing or damaged. Run fluffle rollback again, "
             "with another --out."
@@ -103,7 +103,7 @@ def first_columns(folder: Path) -> Columns:
     file = folder / ROLLBACK / _COLUMNS
     try:
         return columns_from_json(file.read_bytes()) if file.exists() else ()
-    except (OSError, ValidationError):
+    except OSError, ValidationError:
         raise UserError(f"{file} is damaged. Run fluffle rollback again.") from None
 
 

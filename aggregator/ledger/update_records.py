@@ -101,7 +101,8 @@ def _select(db: sqlite3.Connection, where: str, *parameters: object) -> list[Upd
     query = f"SELECT {', '.join(COLUMNS.values())}, {facts} FROM updates WHERE {where}"
     records = []
     for *row, told in db.execute(query, parameters).fetchall():
-        values = dict(zip(COLUMNS, row, strict=True)) | dict.fromkeys(update_facts.OPTIONAL)
+        values: dict[str, Any] = dict.fromkeys(update_facts.OPTIONAL)
+        values |= zip(COLUMNS, row, strict=True)
         values |= {name: json.loads(values[name]) for name in _JSON}
         optional = update_facts.from_json(told)
         values |= {name: optional.get(name) for name in _NEEDED}

@@ -106,7 +106,7 @@ def _sums(words: NDArray[Any], before: NDArray[Any]) -> NDArray[np.uint32]:
     For each pair of words x, y: a += x + b; b += y + a, modulo 2^32. These operations are linear.
     """
     factors, begun = _factors(words.shape[1] // 2)
-    return words.astype(np.uint32) @ factors + before.astype(np.uint32) @ begun
+    return np.asarray(words.astype(np.uint32) @ factors + before.astype(np.uint32) @ begun)
 
 
 @cache

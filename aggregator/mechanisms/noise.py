@@ -55,4 +55,4 @@ def uniforms(key: bytes, what: str, count: int) -> Floats:
     """
     bits = np.frombuffer(hashlib.shake_256(key + what.encode()).digest(8 * count), "<u8")
     # The upper 53 bits plus half a unit, so that the result is never 0.
-    return ((bits >> np.uint64(11)).astype(np.float64) + 0.5) * 2.0**-53
+    return np.asarray(((bits >> np.uint64(11)).astype(np.float64) + 0.5) * 2.0**-53)

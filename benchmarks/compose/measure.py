@@ -36,7 +36,7 @@ def write_project(folder: Path, task: str, versions: int, wheels: Path | None) -
     keys += "aggregation.quorum = 3\n"
     (folder / "experiment.toml").write_text(keys)
     if "torch" in task:
-        (folder / "requirements.txt").write_text("torch==2.13.0\nsafetensors\n")
+        (folder / "requirements.txt").write_text("torch==2.14.1\nsafetensors\n")
         if wheels:
             shutil.copytree(wheels, folder / "wheels")
     services = yaml.safe_load((ROOT / "compose.yaml").read_text())["services"]

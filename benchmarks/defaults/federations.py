@@ -97,7 +97,7 @@ class Federation:
         rng = np.random.default_rng([self.seed, 1])
         by_class = [np.flatnonzero(y == label) for label in range(CLASSES)]
         return [
-            np.concatenate(list(map(rng.choice, by_class, rng.multinomial(size, mix))))
+            np.concatenate(list(map(rng.choice, by_class, rng.multinomial(size, mix), strict=True)))
             for size, mix in zip(self.sizes, self.mixes, strict=True)
         ]
 

@@ -121,9 +121,9 @@ def compare(cases: list[Case], seeds: tuple[int, ...]) -> None:
     for case in cases:
         rounds = [case.in_rounds(seed) for seed in seeds]
         seconds = [run.summary["virtual_s"] for run in rounds]
-        runs = list(map(case.by_default, seeds, seconds))
+        runs = list(map(case.by_default, seeds, seconds, strict=False))
         used = fmean(run.summary["virtual_s"] / s for run, s in zip(runs, seconds, strict=True))
-        gain = fmean(map(sooner, runs, rounds))
+        gain = fmean(map(sooner, runs, rounds, strict=False))
         row = (case.title, results(rounds), results(runs), f"{used:.0%}", f"{gain:.1f} ×")
         print(f"| {' | '.join(row)} |", flush=True)
 

@@ -26,7 +26,9 @@ from fluffle.worker.tasks.registry import load_task
 
 HERE, ROOT = Path(__file__).parent, Path(__file__).parents[2]
 CACHE = ROOT / ".venv-peers"
-TORCH = "torch==2.13.0"
+TORCH = "torch==2.14.1"
+#: BlazeFL needs a Python without the interpreter lock, and pfl supports none after 3.12.
+OWN_PYTHONS = {"blazefl": "python-freethreading=3.14", "pfl": "python=3.12"}
 WITH_TORCH = str(ROOT / ".venv-extras/bin/python")
 CORES = str(os.cpu_count() or 1)
 WORKLOADS = {"small clients": ROOT / "experiments/small-clients.toml", "CNN": HERE / "cnn.toml"}
@@ -151,9 +153,9 @@ def installed(name: str) -> str | None:
     if not stamp.exists() or stamp.read_text() != package:
         shutil.rmtree(folder, ignore_errors=True)
         create = [sys.executable, "-m", "venv", str(folder)]
-        if name == "blazefl":  # needs a Python without the interpreter lock
+        if name in OWN_PYTHONS:
             create = ["micromamba", "create", "-qyp", str(folder), "-c", "conda-forge"]
-            create += ["python-freethreading=3.14", "pip"]
+            create += [OWN_PYTHONS[name], "pip"]
         try:
             subprocess.run(create, check=True, stdout=sys.stderr)
             install = [python, "-m", "pip", "install", "-q", "--no-compile"]

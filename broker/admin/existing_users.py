@@ -82,5 +82,5 @@ def _is_password(password: str, user: Mapping[str, Any]) -> bool:
     salt_and_hash = base64.b64decode(user["password_hash"])
     if not password or not salt_and_hash:
         return not password and not salt_and_hash
-    kind = user["hashing_algorithm"].removeprefix("rabbit_password_hashing_")
+    kind: str = user["hashing_algorithm"].removeprefix("rabbit_password_hashing_")
     return hashlib.new(kind, salt_and_hash[:4] + password.encode()).digest() == salt_and_hash[4:]

@@ -78,7 +78,7 @@ class Route:
         first = self._broker.proxy or self._broker  # a proxy looks up the broker itself
         try:
             addresses = socket.getaddrinfo(first.host, first.port, type=socket.SOCK_STREAM)
-        except (OSError, UnicodeError):
+        except OSError, UnicodeError:
             request = f"Please let {self._machine} resolve {first.host}, or name our HTTP proxy."
             raise HopFailed("name", f"{first.host} was not found", IT, request) from None
         return Hop("name", f"{first.host} has the address {addresses[0][4][0]}")
@@ -215,7 +215,7 @@ class Route:
             with context.wrap_socket(self._connect(), server_hostname=name) as link:
                 shown = x509.load_der_x509_certificate(link.getpeercert(binary_form=True) or b"")
             issuer = printable(shown.issuer.rfc4514_string(), 120)
-        except (ImportError, OSError, ValueError, HopFailed):
+        except ImportError, OSError, ValueError, HopFailed:
             return ""
         dates = f"{shown.not_valid_before_utc:%Y-%m-%d} to {shown.not_valid_after_utc:%Y-%m-%d}"
         return f" (issued by {issuer}, for {dates})"

@@ -11,7 +11,6 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import replace
-from typing import TypeVar
 
 from pika.adapters.blocking_connection import BlockingChannel
 from pika.exceptions import AMQPError, ChannelClosedByBroker, NackError, UnroutableError
@@ -25,8 +24,6 @@ from fluffle.broker.rabbitmq.site_letters import BOOKMARK
 from fluffle.broker.topology import Queue, Topology
 from fluffle.broker.transport import Envelope
 from fluffle.schemas.study.letters import MAX_LETTER_BYTES, Letter
-
-L = TypeVar("L", bound=Letter)
 
 #: If a stream delivers nothing for this time in seconds before its bookmark, the broker hangs.
 _SILENT_S = 60.0
@@ -56,7 +53,7 @@ def follow_sites(url: str, federation: str, may_end: Callable[[], bool]) -> Iter
         yield from office.read(office.names.from_sites, may_end)
 
 
-def letters_to_sites(url: str, federation: str, *kinds: type[L]) -> list[L]:
+def letters_to_sites[L: Letter](url: str, federation: str, *kinds: type[L]) -> list[L]:
     """Returns the sent letters of these kinds that the broker still has, the oldest first."""
     with _office(url, federation) as office:
         messages = office.read(office.names.to_sites, lambda: True)
@@ -64,7 +61,7 @@ def letters_to_sites(url: str, federation: str, *kinds: type[L]) -> list[L]:
         return [letter for letter in found if letter is not None]
 
 
-def letters_from_sites(
+def letters_from_sites[L: Letter](
     url: str,
     federation: str,
     kind: type[L],

@@ -318,7 +318,7 @@ class Node:
         try:
             with pika.BlockingConnection(pika.URLParameters(self.url)) as connection:
                 self._version = str(server_properties(connection).get("version", ""))
-        except (OSError, pika.exceptions.AMQPError, AMQPConnectorException):
+        except OSError, pika.exceptions.AMQPError, AMQPConnectorException:
             return False
         return True
 

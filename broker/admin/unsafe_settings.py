@@ -157,7 +157,7 @@ def _missing(state: Mapping[str, Any]) -> list[str]:
 def _replica_status(management: Management, queue: str) -> list[dict[str, Any]]:
     try:
         return management.read(f"queues/quorum/{queue}/status") or []
-    except (AccessRefused, BrokerUnreachable):
+    except AccessRefused, BrokerUnreachable:
         raise
     except UserError:  # servers before 3.13 lack this page, and so do streams
         return []

@@ -281,7 +281,7 @@ class RabbitMQWorkerPort(Port):
         """
         try:
             owed = model_order({**turn.headers, "attempt": 0})
-        except (KeyError, TypeError, ValueError):
+        except KeyError, TypeError, ValueError:
             return
         if turn.headers.get("kind") != "initialise" and not self._has(owed):
             if self._owed is None:

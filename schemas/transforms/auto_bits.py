@@ -9,7 +9,7 @@ and noise come before the rounding. With secure aggregation, or with a step ``ca
 ``quantise``, ``transfer.bits`` changes only the downloads.
 
 Simulated clients train from the same rounded weights as sites. The sizes of their transfers, and
-with them the order of events, can depend on the release of the package ``zstandard``.
+with them the order of events, can depend on the release of Python's Zstandard.
 """
 
 from __future__ import annotations

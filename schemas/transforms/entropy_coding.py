@@ -15,10 +15,11 @@ unpacks no more than this, whatever the bytes claim.
 
 from __future__ import annotations
 
+import io
 from collections.abc import Iterable, Iterator
+from compression import zstd
 
 import numpy as np
-import zstandard
 from numpy.typing import NDArray
 
 from fluffle.schemas.tensors import Array, raw_bytes
@@ -26,31 +27,33 @@ from fluffle.schemas.transforms.quantisation_grid import Exponents, Levels, Tens
 
 _WINDOW_LOG = 17
 #: Repetitions among levels are chance, and cost more than they save. So hardly any are looked for.
-_PARAMETERS = zstandard.ZstdCompressionParameters(
-    strategy=zstandard.STRATEGY_FAST, window_log=_WINDOW_LOG, hash_log=6, min_match=7
-)
+_OPTIONS: dict[int, int] = {
+    zstd.CompressionParameter.strategy: zstd.Strategy.fast,
+    zstd.CompressionParameter.window_log: _WINDOW_LOG,
+    zstd.CompressionParameter.hash_log: 6,
+    zstd.CompressionParameter.min_match: 7,
+}
+#: What a ``decompressor`` raises for wrong bytes, and for too few.
+DAMAGED = (zstd.ZstdError, EOFError)
 
 
-def compressor() -> zstandard.ZstdCompressionObj:
-    """Returns a stream that codes each flushed block with its own statistics."""
-    return zstandard.ZstdCompressor(compression_params=_PARAMETERS).compressobj()
+def compress_sections(sections: Iterable[NDArray[np.generic]]) -> bytes:
+    """Returns one frame, in which each section is coded with its own statistics."""
+    stream = zstd.ZstdCompressor(options=_OPTIONS)
+    blocks = [stream.compress(section.tobytes(), stream.FLUSH_BLOCK) for section in sections]
+    return b"".join([*blocks, stream.flush()])
 
 
-def decompressor(packed: bytes | memoryview) -> zstandard.ZstdDecompressionReader:
-    """Returns a reader for the bytes of a ``compressor``. Its memory is limited."""
-    return zstandard.ZstdDecompressor(max_window_size=2**_WINDOW_LOG).stream_reader(packed)
+def decompressor(packed: bytes | memoryview) -> zstd.ZstdFile:
+    """Returns a reader for the bytes of ``compress_sections``. Its memory is limited."""
+    limit: dict[int, int] = {zstd.DecompressionParameter.window_log_max: _WINDOW_LOG}
+    return zstd.ZstdFile(io.BytesIO(packed), options=limit)
 
 
 def pack(rounded: Iterable[tuple[Exponents, Levels]]) -> NDArray[np.uint8]:
     """Returns the bytes for the exponents and levels of a tensor's pieces."""
-    stream = compressor()
-    packed = bytearray()
-    for exponents, levels in rounded:
-        for section in (exponents, *_sections(levels)):
-            packed += stream.compress(section.tobytes())
-            packed += stream.flush(zstandard.COMPRESSOBJ_FLUSH_BLOCK)
-    packed += stream.flush()
-    return np.frombuffer(packed, np.uint8)
+    sections = (one for exponents, levels in rounded for one in (exponents, *_sections(levels)))
+    return np.frombuffer(compress_sections(sections), np.uint8)
 
 
 def unpack(
@@ -82,7 +85,7 @@ def unpack(
             yield piece, exponents, levels
         if stream.read(1):
             raise ValueError("a packed tensor has too many values")
-    except zstandard.ZstdError as error:
+    except DAMAGED as error:
         raise ValueError(f"a packed tensor is damaged ({error})") from None
 
 

@@ -43,7 +43,7 @@ def checked_extras(given: object, said: str, may_replace_weights: bool = False) 
             )
         try:
             array = np.asarray(value).copy()
-        except (TypeError, ValueError, RuntimeError):
+        except TypeError, ValueError, RuntimeError:
             array = np.asarray(None)
         if dtype_name(array) not in DTYPES:
             raise UserError(f"{said} {name}, which is neither a number nor an array of numbers.")

@@ -28,7 +28,7 @@ def protects_as_approved(key: str, approved: str | None, found: str | None) -> b
         return False
     try:
         return bool(_AS_STRONG[key](parse_setting(found), parse_setting(approved or "[]")))
-    except (ValueError, TypeError, KeyError, UserError):  # the organiser has written both texts
+    except ValueError, TypeError, KeyError, UserError:  # the organiser has written both texts
         return False
 
 

@@ -80,7 +80,6 @@ def test_an_authority_without_key_usage_is_named() -> None:
     with served(authority) as broker:
         context = broker.ssl_options.context
         context.load_verify_locations(cadata=signed.public_bytes(Encoding.DER))
-        context.verify_flags |= ssl.VERIFY_X509_STRICT  # the default from Python 3.13
         failure = failure_of(broker)
     assert "key usage" in str(failure)
     assert ORGANISER in failure.helper

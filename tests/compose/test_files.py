@@ -154,7 +154,7 @@ def test_with_gpus_workers_and_evaluator_share_the_gpus():
 def test_images_and_logs_are_what_a_persons_settings_say(tmp_path, monkeypatch):
     # Given a .env with exact images, and a log for machines
     monkeypatch.delenv("RABBITMQ_TAG", raising=False)  # the broker that these tests are run on
-    python = f"python:3.11.14-slim-bookworm@sha256:{'0' * 64}"
+    python = f"python:3.14.8-slim-bookworm@sha256:{'0' * 64}"
     rabbitmq = f"4.1.4-management@sha256:{'1' * 64}"
     (tmp_path / ".env").write_text(
         f"PYTHON_IMAGE={python}\nRABBITMQ_TAG={rabbitmq}\n"

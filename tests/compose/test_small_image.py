@@ -19,7 +19,7 @@ pytestmark = [
 ]
 
 IMAGE = "fluffle-test:aggregator"
-#: Upon Debian and Python; with Docker's own python:3.11-slim-bookworm it is 250 MB at most.
+#: Upon Debian and Python.
 UPON_BASE_MB = 110
 
 

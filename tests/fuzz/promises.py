@@ -6,10 +6,10 @@ what an error says is fit to print; and what was decoded, encoded again, decodes
 
 from __future__ import annotations
 
+from compression import zstd
 from contextlib import suppress
 
 import numpy as np
-import zstandard
 
 from fluffle.schemas import DecodeError, Message, decode, encode
 from fluffle.schemas.codec import pack, unpack
@@ -24,7 +24,7 @@ def check_packed(body: bytes) -> bool:
     whether they were accepted.
     """
     before = {"trainable/0": ("float32", PACKED_SHAPE)}
-    for packed in (body, zstandard.compress(body)):
+    for packed in (body, zstd.compress(body)):
         with suppress(ValueError):
             sent = {"trainable/0": np.frombuffer(packed, np.uint8)}
             assert PackedUpdate().restore(sent, before)["trainable/0"].shape == PACKED_SHAPE

@@ -147,7 +147,14 @@ def test_the_step_changes_no_result() -> None:
     fresh, tried = make_slot_trainer(plan), make_slot_trainer(plan)
     generators = torch.get_rng_state(), torch.cuda.get_rng_state()
     assert check_gpu(plan, lambda _: tried)
-    assert all(map(torch.equal, generators, (torch.get_rng_state(), torch.cuda.get_rng_state())))
+    assert all(
+        map(
+            torch.equal,
+            generators,
+            (torch.get_rng_state(), torch.cuda.get_rng_state()),
+            strict=True,
+        )
+    )
     expected, found = (one.train(one.initial(), Job("0", 1)).tensors for one in (fresh, tried))
     assert all(np.array_equal(expected[name], found[name]) for name in expected)
 

@@ -164,14 +164,6 @@ def test_a_buffer_of_float64_outside_the_state_dict_is_named() -> None:
 
 
 @only_mps
-def test_float16_names_the_release_that_it_needs(monkeypatch: pytest.MonkeyPatch) -> None:
-    trainer_for(linear, mixed_precision="float16")
-    monkeypatch.setattr(torch, "__version__", type(torch.__version__)("2.7.1"))
-    with pytest.raises(fl.UserError, match=r"needs PyTorch 2\.8, but this is 2\.7\.1"):
-        trainer_for(linear, mixed_precision="float16")
-
-
-@only_mps
 def test_the_doctor_finds_the_gpu_of_a_mac(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(platform, "system", lambda: "Darwin")
     monkeypatch.setenv("PATH", "")  # without nvidia-smi

@@ -147,7 +147,7 @@ class Machine:
 def _is(true) -> bool:
     try:
         return bool(true())
-    except (psutil.Error, OSError):  # it has ended, or belongs to another user
+    except psutil.Error, OSError:  # it has ended, or belongs to another user
         return False
 
 

@@ -12,6 +12,7 @@ import pytest
 from fluffle.hosts import probe
 from fluffle.hosts.agent import programs, pythons
 from fluffle.hosts.agent.connection import HostError
+from fluffle.hosts.installations import PYTHON as VERSION
 
 #: Without its packages, this Python is described sooner.
 PYTHON = f"exec {shlex.quote(sys.executable)} -S"
@@ -41,7 +42,7 @@ def write_python(file: Path, name: str, parts: tuple[int, int, int, str]) -> Non
 
 
 def found_in(home: Path) -> list[str]:
-    found = pythons.supported("3.11", str(home / "cache"), str(Path(probe.__file__).parents[2]))
+    found = pythons.supported(VERSION, str(home / "cache"), str(Path(probe.__file__).parents[2]))
     return [str(Path(one["path"]).relative_to(home)) for one in found]
 
 
@@ -94,14 +95,11 @@ def test_a_python_from_a_failed_download_is_never_used(home: Path) -> None:
 
 
 def test_the_remedy_is_an_index_if_pip_cannot_get_uv(home: Path) -> None:
-    with pytest.raises(HostError, match=r"no Python 3\.11.*ERROR: no index.*PIP_INDEX_URL=URL"):
+    with pytest.raises(HostError, match=f"no Python {VERSION}.*ERROR: no index.*PIP_INDEX_URL=URL"):
         found_in(home)
 
 
-def test_a_release_candidate_is_refused_by_name(home: Path) -> None:
-    write_program(home / "bin/uv", "exit 1")
-    write_python(home / "bin/python3.11", "3.11.0rc1", (3, 11, 0, "candidate"))
-    with pytest.raises(HostError, match=r"3\.11\.0rc1 does not count"):
-        found_in(home)
-    write_python(home / "bin/python3.11", "3.11.0", (3, 11, 0, "final"))
-    assert found_in(home) == ["bin/python3.11"]
+def test_only_the_version_of_the_centre_counts(home: Path) -> None:
+    write_python(home / "bin/python3", "3.99.0", (3, 99, 0, "final"))
+    write_program(home / f"bin/python{VERSION}", f'{PYTHON} "$@"')
+    assert found_in(home) == [f"bin/python{VERSION}"]

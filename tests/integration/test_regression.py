@@ -82,7 +82,7 @@ def check_against_pooled(found, rows, kind, **search):
     terms, sites, _ = found
     used = rows[rows.age < 999].dropna()
     counts = len(used), len(rows) - len(used), sum(used.died == "yes")
-    assert all(map(has, sites.loc["all sites"], counts))
+    assert all(map(has, sites.loc["all sites"], counts, strict=False))
     if kind == "by site":  # the term of a site with one outcome has no finite estimate
         used = used[used.groupby("site").died.transform("nunique") == 2]
     x = np.column_stack([used.age, used.stage == "II", used.stage == "III", used.creatinine])

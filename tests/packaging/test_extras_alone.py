@@ -1,7 +1,7 @@
 """Each extra does its job if it is the only one in its environment.
 
 The development environment has all extras, so it hides a dependency that one of them has forgotten.
-``UV_PYTHON=python3.13`` chooses another Python.
+``UV_PYTHON=python3.15`` chooses another Python.
 """
 
 from __future__ import annotations

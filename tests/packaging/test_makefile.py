@@ -51,17 +51,16 @@ def test_an_unknown_extra_is_refused(environment: Path) -> None:
 
 def test_a_python3_that_is_too_old_is_passed_over(tmp_path: Path) -> None:
     # Given the python3 of macOS, and a newer one
-    for name in ("python3", "python3.14"):
-        (tmp_path / name).write_text("#!/bin/sh\nexit 1\n")
-        (tmp_path / name).chmod(0o755)
-    (tmp_path / "python3.13").symlink_to(sys.executable)
+    (tmp_path / "python3").write_text("#!/bin/sh\nexit 1\n")
+    (tmp_path / "python3").chmod(0o755)
+    (tmp_path / "python3.14").symlink_to(sys.executable)
     path = {"PATH": f"{tmp_path}:{os.environ['PATH']}"}
     script = ROOT / "scripts" / "find-python"
-    assert subprocess.check_output([script], env=path, text=True) == "python3.13\n"
+    assert subprocess.check_output([script], env=path, text=True) == "python3.14\n"
     # But a Python that the user has named is never replaced
     named = subprocess.run([script, "python3"], env=path, capture_output=True, text=True)
     assert (named.returncode, named.stdout) == (2, "")
-    assert "needs Python 3.11 to 3.14" in named.stderr
+    assert "needs Python 3.14" in named.stderr
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""The locks and the extras have wheels for every platform and Python that README names.
+"""The locks and the extras have wheels for every platform that README names.
 
 uv only resolves them here. Nothing is installed or run for another platform.
 """
@@ -9,7 +9,6 @@ import re
 import subprocess
 import sys
 import tomllib
-from itertools import product
 
 import pytest
 
@@ -19,13 +18,13 @@ pytestmark = [pytest.mark.network, pytest.mark.nightly]
 
 #: Linux with glibc 2.28 or newer, and macOS 14 or newer.
 PLATFORMS = ("x86_64-manylinux_2_28", "aarch64-manylinux_2_28", "aarch64-apple-darwin")
-PYTHONS = ("3.11", "3.12", "3.13", "3.14")
+PYTHON = (ROOT / ".python-version").read_text().strip()
 EXTRAS = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]
 #: The locks that the Makefile and the Dockerfile install with one command.
 WITHOUT_TENSORFLOW = ("aggregator", "torch", "torch-base")
 LOCKS = ("cpu build dev", "gpu build dev", "extras", "cpu build", "gpu build", *WITHOUT_TENSORFLOW)
 
-on_every_platform = pytest.mark.parametrize(("platform", "python"), [*product(PLATFORMS, PYTHONS)])
+on_every_platform = pytest.mark.parametrize("platform", PLATFORMS)
 
 
 @pytest.fixture(autouse=True)
@@ -37,9 +36,9 @@ def pins(text: str) -> set[str]:
     return set(re.findall(r"^[\w.-]+==\S+", text, re.M))
 
 
-def resolve(platform: str, python: str, *inputs: str) -> set[str]:
+def resolve(platform: str, *inputs: str) -> set[str]:
     """The packages that these inputs need there, if no compiler may be used."""
-    target = ("--python-platform", platform, "--python-version", python, "--only-binary", ":all:")
+    target = ("--python-platform", platform, "--python-version", PYTHON, "--only-binary", ":all:")
     options = ("--quiet", "--overrides", "requirements/overrides.in")
     command = [sys.executable, "-m", "uv", "pip", "compile", *target, *options, *inputs]
     # The cache first: otherwise, each of these calls would ask the index about every package again.
@@ -55,21 +54,21 @@ def builds_of_tensorflow(packages: set[str]) -> list[str]:
 
 
 @on_every_platform
-def test_every_lock_has_wheels_and_lacks_no_dependency(platform: str, python: str) -> None:
+def test_every_lock_has_wheels_and_lacks_no_dependency(platform: str) -> None:
     for names in LOCKS:
         files = [f"requirements/{name}.txt" for name in names.split()]
         locked = pins("".join((ROOT / file).read_text() for file in files))
         # An override replaces the lock's version, so the lock is also a constraint.
-        packages = resolve(platform, python, *files, "--constraint", files[0])
+        packages = resolve(platform, *files, "--constraint", files[0])
         assert packages <= locked, names
         assert len(builds_of_tensorflow(packages)) == (names not in WITHOUT_TENSORFLOW), names
 
 
 @on_every_platform
 @pytest.mark.parametrize("left_out", ["cpu", "gpu"])
-def test_all_extras_have_wheels(platform: str, python: str, left_out: str) -> None:
+def test_all_extras_have_wheels(platform: str, left_out: str) -> None:
     extras = [f"--extra={extra}" for extra in EXTRAS if extra != left_out]
-    packages = resolve(platform, python, "pyproject.toml", *extras)
+    packages = resolve(platform, "pyproject.toml", *extras)
     assert len(builds_of_tensorflow(packages)) == 1
 
 

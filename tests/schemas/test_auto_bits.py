@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import copy
 import tracemalloc
+from compression import zstd
 
 import numpy as np
 import pytest
-import zstandard
 
 from fluffle.schemas import Experiment, GlobalModel, Plan, RunStamp, decode, encode, transforms
 from fluffle.schemas.tensors import DTYPES, spec, tensors_sha256
@@ -151,7 +151,7 @@ def test_a_client_is_charged_its_differences_or_a_whole_model():
 def test_damaged_bytes_are_refused_or_give_the_right_shape():
     rng = np.random.default_rng(0)
     good = sent_update(rng.normal(size=PACKED_SHAPE))[W].tobytes()
-    inner = zstandard.ZstdDecompressor().stream_reader(good).read()
+    inner = zstd.decompress(good)
     outcomes = set()
     for body in [good, inner] * 1000:
         damaged = bytearray(body)
@@ -163,8 +163,7 @@ def test_damaged_bytes_are_refused_or_give_the_right_shape():
 
 def test_bytes_that_claim_too_much_are_refused_in_little_memory():
     def zeros(window_log):
-        parameters = zstandard.ZstdCompressionParameters(window_log=window_log)
-        stream = zstandard.ZstdCompressor(compression_params=parameters).compressobj()
+        stream = zstd.ZstdCompressor(options={zstd.CompressionParameter.window_log: window_log})
         parts = [stream.compress(bytes(2**20)) for _ in range(100)]
         return np.frombuffer(b"".join(parts) + stream.flush(), np.uint8)
 

@@ -148,7 +148,7 @@ def _within_memory(
 def _has_length(data: Any) -> bool:
     try:
         return hasattr(data, "num_batches") or len(data) >= 0
-    except (TypeError, NotImplementedError):
+    except TypeError, NotImplementedError:
         return False
 
 
@@ -228,7 +228,8 @@ def _batches(data: Any, part: str) -> Iterator[Any]:
     if hasattr(data, "element_spec"):
         return _tf_batches(data, part)
     if not hasattr(data, "num_batches"):
-        return iter(data)
+        batches: Iterator[Any] = iter(data)
+        return batches
     if data.num_batches is None:
         raise _endless_data_error(data, part)
     return (data[index] for index in range(data.num_batches))

@@ -164,7 +164,7 @@ def as_numbers(frame: Leaf, source: str) -> NDArray[Any]:
         if cells.dtype.kind in "iu" and not np.array_equal(cells, to_float32(cells)):
             return cells
         return narrowed(cells.astype(np.float64))
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise _not_numbers(frame, source) from None
 
 

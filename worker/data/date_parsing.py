@@ -89,7 +89,7 @@ def as_single_times(values: NDArray[np.str_], form: str | None) -> NDArray[np.fl
     for place in range(len(distinct)):
         with suppress(UserError):
             (times[place],) = as_times(distinct[place : place + 1], "", form)
-    return times[rows]
+    return np.asarray(times[rows])
 
 
 def _parse_with_format(texts: list[str], source: str, form: str) -> NDArray[np.float64]:

@@ -164,7 +164,7 @@ def renumbered_owners(owners: NDArray[Any], training: NDArray[Any] | None) -> ND
 def owners_among(known: Sequence[str], names: Sequence[str], owners: NDArray[Any]) -> NDArray[Any]:
     """Converts places in ``names`` to places in ``known``; -1 for a name that it lacks."""
     number_of = {name: number for number, name in enumerate(known)}
-    return np.take(np.array([number_of.get(name, -1) for name in names], np.int32), owners)
+    return np.asarray(np.array([number_of.get(name, -1) for name in names], np.int32)[owners])
 
 
 def renumber_labels(y: Nested, names: Sequence[str], classes: Sequence[str], source: str) -> Nested:

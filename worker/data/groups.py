@@ -154,7 +154,7 @@ def group_size_warnings(groups: Array) -> Iterator[str]:
     counts = np.bincount(places)
     if len(counts) < _MANY:
         return
-    second, largest = np.sort(counts)[-2:]
+    second, largest = np.sort(counts)[-2:].tolist()
     if largest > max(_MANY, _LARGER * second):
         cell = own_name(str(groups[np.argmax(places == counts.argmax())]))
         yield (

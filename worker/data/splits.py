@@ -131,7 +131,7 @@ class Split:
         if self.test is None:
             return np.asarray(places % (self.folds or 1))
         taken = np.floor(np.arange(len(places) + 1) * self.test + 0.5)
-        return np.take(np.where(np.diff(taken) > 0, 0, 1), places)
+        return np.asarray(np.where(np.diff(taken) > 0, 0, 1)[places])
 
     def _stratified(self, whose: Array, classes: Array) -> Mask:
         """Programs and sites rely on the rows of ``_assign_evenly``. But its roundings can add up

@@ -59,7 +59,7 @@ def is_complete(recipe: Recipe, folder: Path) -> bool:
             digest = digest or json.loads((folder / _WRITTEN).read_text())[field]
             if array.dtype != dtype or array.shape != shape or sha256(array) != digest:
                 return False
-    except (OSError, ValueError, EOFError, LookupError, TypeError):
+    except OSError, ValueError, EOFError, LookupError, TypeError:
         return False
     return True
 

@@ -132,7 +132,7 @@ class HubSplit:
         shape = (len(self._rows), *picture)
         try:
             return np.empty(shape, np.uint8)
-        except (MemoryError, ValueError):
+        except MemoryError, ValueError:
             raise UserError(
                 f"{self.source}: the pictures need {human_bytes(math.prod(shape))} of memory. "
                 "Choose a smaller size=(height, width)."

@@ -82,7 +82,7 @@ def _gpus_at_start() -> Gpus:
     try:
         command = [sys.executable, "-I", "-S", __file__, library or _NVIDIA]
         answer = subprocess.run(command, capture_output=True, check=True, timeout=_WAKES_S)
-    except (OSError, subprocess.SubprocessError):
+    except OSError, subprocess.SubprocessError:
         return Gpus(error="it does not answer")
     visible, error = json.loads(answer.stdout)
     return Gpus(tuple(GpuInfo(*gpu) for gpu in visible), error)

@@ -32,12 +32,12 @@ def runs_no_build(cuda: int | None) -> bool:
 
 def older_torch(cuda: int | None, capability: int) -> str:
     """Returns the requirement of a PyTorch from PyPI for this driver and GPU; "" if no older one
-    fits better. 2.8 has dropped the GPUs before Volta, and 2.11 needs CUDA 13.
+    fits better. 2.11 needs CUDA 13, and no build for this Python has the GPUs before Volta.
 
     cuda: the driver's newest major version. capability: as in ``GpuInfo``.
     """
     if 0 < capability < _VOLTA:
-        return "torch<2.8"
+        return ""
     return "torch<2.11" if 0 < capability < _TURING or cuda == 12 else ""
 
 

@@ -4,17 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Generic, TypeVar
+from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from fluffle.schemas import Plan
     from fluffle.worker.tasks.task import Task
 
-T = TypeVar("T")
-
 
 @dataclass(slots=True)
-class _Entry(Generic[T]):
+class _Entry[T]:
     plan: Plan
     task: Task | None
     value: T
@@ -23,7 +21,7 @@ class _Entry(Generic[T]):
         return self.task is task and (self.plan is plan or self.plan == plan)
 
 
-class PlanCache(Generic[T]):
+class PlanCache[T]:
     """Creates an object, such as a trainer, for a plan. As long as the plan stays the same, the
     same object is used again.
     """

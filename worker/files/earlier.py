@@ -87,7 +87,7 @@ def _first_target_kind(reader: str, file: Path, given: Mapping[str, Any]) -> str
                 csv.ConvertOptions(decimal_point=given.get("decimal") or "."),
             ).schema
         kind = schema.field([name.strip() for name in schema.names].index(target)).type
-    except (OSError, ValueError, LookupError, pa.ArrowException):
+    except OSError, ValueError, LookupError, pa.ArrowException:
         return None
     is_number = pa.types.is_integer(kind) or pa.types.is_floating(kind) or pa.types.is_boolean(kind)
     return "numbers" if is_number else "classes"

@@ -105,7 +105,7 @@ class ImageDecoder:
         shape = (pictures, *self.size, _MODES[self.color_mode][1])
         try:
             return np.empty(shape, np.uint8)
-        except (MemoryError, ValueError):
+        except MemoryError, ValueError:
             raise UserError(
                 f"{source}: {pictures:,} images of {self.size[0]} × {self.size[1]} pixels need "
                 f"{human_bytes(math.prod(shape))} of memory. Choose a smaller size="

@@ -12,7 +12,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial, wraps
 from pathlib import Path
-from typing import Any, ParamSpec
+from typing import Any
 
 import numpy as np
 
@@ -31,14 +31,13 @@ from fluffle.worker.files.table_formats.sheet import NoUtf8
 
 _log = logging.getLogger(__name__)
 
-P = ParamSpec("P")
 #: The arguments that distinguish two readings of one path.
 _NAMING = ("target", "y", "sheet", "files")
 #: The largest number of clients whose names are stored.
 _MAX_CLIENTS = 1000
 
 
-def record_readings(read: Callable[P, ClientData]) -> Callable[P, ClientData]:
+def record_readings[**P](read: Callable[P, ClientData]) -> Callable[P, ClientData]:
     """Decorates a reader, so that it follows the run's description and records its result."""
 
     @wraps(read)

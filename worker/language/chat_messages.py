@@ -89,7 +89,7 @@ def _calls(calls: Any, name: str) -> list[dict[str, Any]]:
                 "arguments": json.loads(arguments) if isinstance(arguments, str) else arguments,
             }
             found.append({"type": "function", **whole, "function": function})
-    except (AttributeError, KeyError, TypeError, ValueError):
+    except AttributeError, KeyError, TypeError, ValueError:
         raise UserError(
             f"the tool_calls of {name} must be a list of "
             '{"function": {"name": "…", "arguments": {…}}}'

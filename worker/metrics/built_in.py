@@ -62,7 +62,7 @@ class NamedMetrics:
                 return float(np.exp(self._surprise / self._rows))
         if name == "auc":
             scores, truth = map(np.concatenate, zip(*self._ranked, strict=True))
-            return _mean(np.array([*map(_auc, scores.T, truth.T)]))
+            return _mean(np.array([*map(_auc, scores.T, truth.T, strict=True)]))
         if name == "balanced_accuracy":
             return self._balanced_accuracy(*self._counts)
         right, predicted, true = self._averaged(self._counts)
@@ -101,8 +101,8 @@ class NamedMetrics:
 def _counts_of(batch: Predictions) -> Array:
     scores, truth, are_logits = batch
     if not batch.are_classes:
-        predicted = scores > (0.0 if are_logits else 0.5)
-        return np.array([one.sum(axis=0) for one in (predicted & truth, predicted, truth)])
+        is_set = scores > (0.0 if are_logits else 0.5)
+        return np.array([one.sum(axis=0) for one in (is_set & truth, is_set, truth)])
     predicted = scores.argmax(axis=1)
     classes = (truth[predicted == truth], predicted, truth)
     return np.array([np.bincount(one, minlength=scores.shape[1]) for one in classes])

@@ -97,6 +97,6 @@ def takes_targets_first(function: Callable[..., Any], as_usual: bool) -> bool:
     """Returns the order of a function's arguments. as_usual: that of the framework's metrics."""
     try:
         first = next(iter(inspect.signature(function).parameters), "")
-    except (TypeError, ValueError):  # a function in C may have no signature
+    except TypeError, ValueError:  # a function in C may have no signature
         return as_usual
     return _FIRST.get(first, as_usual)

@@ -265,7 +265,7 @@ class ClientStates:
         try:
             for path in self._paths(key, name):
                 return unpack(path.read_bytes())[1]
-        except (FileNotFoundError, DecodeError):  # a damaged file counts as lost
+        except FileNotFoundError, DecodeError:  # a damaged file counts as lost
             return None
         except OSError as error:
             raise UserError(

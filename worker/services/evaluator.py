@@ -182,7 +182,7 @@ class EvaluatorService(Service):
                 "have not changed the run's code, copy its task files here."
             )
             return True
-        except (UserError, OSError):
+        except UserError, OSError:
             pass  # the evaluation reports this, and ends the service only without ``stay``
         return False
 

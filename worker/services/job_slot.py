@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from functools import cache
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from fluffle.base.logs import LineHandler, WarnOnce
 from fluffle.executors.errors import AtBreakpoint
@@ -22,7 +22,6 @@ from fluffle.worker.training.interface import LocalTrainer
 
 _log = logging.getLogger(__name__)
 
-T = TypeVar("T")
 MakeTrainer = Callable[[Plan], LocalTrainer]
 Trainers = PlanCache[LocalTrainer]
 
@@ -30,7 +29,7 @@ _this_thread = threading.local()
 
 
 @dataclass(slots=True)
-class JobReport(Generic[T]):
+class JobReport[T]:
     """What a slot reports about a job."""
 
     result: T | None = None
@@ -86,7 +85,7 @@ def _kept_warnings() -> list[str]:
     return kept
 
 
-def run_job(job: Callable[[Trainers], T]) -> JobReport[T]:
+def run_job[T](job: Callable[[Trainers], T]) -> JobReport[T]:
     """Do a job in this thread's slot. The error is ``AtBreakpoint`` if the job must be repeated
     where a debugger can talk to the user.
     """

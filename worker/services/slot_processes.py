@@ -19,7 +19,6 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import TypeVar
 
 from fluffle.base.logs import silence_logger
 from fluffle.executors.errors import AtBreakpoint, Broken
@@ -48,7 +47,6 @@ from fluffle.worker.training.progress import count_steps
 
 _log = logging.getLogger(__name__)
 
-T = TypeVar("T")
 Stop = Callable[[], bool]
 #: The metrics of a version, and the number of examples.
 _Measured = tuple[dict[str, float], int]
@@ -214,7 +212,7 @@ class SlotProcesses:
         with self.here(plan) as trainer:
             return trainer.evaluate(weights, scope)
 
-    def _result_of(self, done: JobReport[T]) -> T | None:
+    def _result_of[T](self, done: JobReport[T]) -> T | None:
         self._reports.take(done)
         if isinstance(done.error, AtBreakpoint):  # this process has the terminal or the notebook
             return None

@@ -182,7 +182,7 @@ Action = (
 )
 #: A turn yields actions, and receives a reply to each. The actions' docstrings define the replies.
 #: If a docstring names no reply, the reply is None.
-Actions = Generator[Action, Any, None]
+Actions = Generator[Action, Any]
 #: The actions of a training. Their result is the reply to ``TrainClient``.
 TrainingActions = Generator[Action, Any, ClientUpdate | BaseException | TooOld | None]
 

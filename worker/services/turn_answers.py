@@ -152,7 +152,7 @@ def sanitise_metrics(metrics: Mapping[str, Any]) -> dict[str, float]:
         name = names[str(key)]
         try:
             values[name] = number = float(value)
-        except (TypeError, ValueError, OverflowError):
+        except TypeError, ValueError, OverflowError:
             raise UserError(
                 f"the metric {name} is not a number but of type "
                 f"{printable(type(value).__name__, 64)}"

@@ -65,7 +65,7 @@ class InFirstOrder:
 def _targets(examples: tuple[Any, Any]) -> list[NDArray[Any]]:
     try:
         return [np.asarray(leaf) for leaf in leaves(examples[1])]
-    except (TypeError, ValueError, RuntimeError):  # ragged, or on a GPU
+    except TypeError, ValueError, RuntimeError:  # ragged, or on a GPU
         return []
 
 

@@ -174,7 +174,7 @@ def _copied(key: object, value: Any, source: str) -> NDArray[Any]:
         )
     try:
         array = np.array(_from_torch(value) if hasattr(value, "detach") else value)
-    except (TypeError, ValueError, RuntimeError):  # ragged, sparse, quantised, or without values
+    except TypeError, ValueError, RuntimeError:  # ragged, sparse, quantised, or without values
         array = np.array(None)
     if (dtype := DTYPES.get(dtype_name(array))) is not None:
         return array.astype(dtype, copy=False)

@@ -13,12 +13,11 @@ from collections.abc import Mapping
 from contextlib import suppress
 from functools import partial
 from types import CellType, FunctionType, MethodType, SimpleNamespace
-from typing import Any, TypeVar
+from typing import Any
 
 from fluffle.plugins.captured_globals import is_users
 from fluffle.plugins.function_uses import uses_in
 
-T = TypeVar("T")
 #: What replaces each object, by the object's id.
 Twins = Mapping[int, Any]
 
@@ -57,7 +56,7 @@ def _is_open(kind: type) -> bool:
     return hasattr(kind, "named_modules") or is_users(kind.__module__)
 
 
-def redirected(value: T, twins: Twins, kept: Twins | None = None) -> T:
+def redirected[T](value: T, twins: Twins, kept: Twins | None = None) -> T:
     """Returns the value itself, or a copy that has the twins in place of their originals.
 
     kept: objects that are not searched, by their ids.

@@ -12,11 +12,8 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from enum import Enum
 from functools import partial
-from typing import TypeVar
 
 from fluffle.base.user_frames import own_places
-
-T = TypeVar("T")
 
 
 class WorkPhase(Enum):
@@ -44,7 +41,7 @@ class Steps:
     def __init__(self) -> None:
         self._begun = 0
 
-    def of(self, batches: Iterable[T]) -> Iterator[T]:
+    def of[T](self, batches: Iterable[T]) -> Iterator[T]:
         """Yields these batches, and counts each as a step."""
         for batch in batches:
             self._begun += 1
@@ -58,7 +55,6 @@ class Steps:
 #: Any thread may call such a function. It returns how many steps of a loop have begun, or None
 #: while the loop waits for the end of another slot's training.
 Counter = Callable[[], int | None]
-C = TypeVar("C", bound=Counter)
 
 
 class WorkProgress:
@@ -113,7 +109,7 @@ def begin_phase(phase: WorkPhase) -> None:
 
 
 @contextmanager
-def count_steps(counter: C) -> Iterator[C]:
+def count_steps[C: Counter](counter: C) -> Iterator[C]:
     """Use this context around a loop of steps. Leave out what may take much longer than a step."""
     progress = _this_thread.progress or WorkProgress()
     before = progress.counter

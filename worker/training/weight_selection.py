@@ -19,15 +19,13 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Collection, Mapping, Sequence
 from fnmatch import fnmatchcase
-from typing import Literal, TypeVar, get_args
+from typing import Literal, get_args
 
 import numpy as np
 
 from fluffle.schemas import Tensors, UserError
 from fluffle.schemas.tables.training import WeightsTable
 from fluffle.schemas.tensors import FROZEN, GIVEN, RECEIVED, Array
-
-Key = TypeVar("Key")
 
 Group = Literal["send", "keep", "freeze", "receive"]
 #: The prefix of the kept weights in a client's state.
@@ -167,7 +165,7 @@ class WeightSelection:
         return {_PERSONAL + self._wire[name]: tensors[name] for name in self._kept}
 
 
-def assign_groups(table: WeightsTable, keys: Mapping[str, Key]) -> dict[Key, Group]:
+def assign_groups[Key](table: WeightsTable, keys: Mapping[str, Key]) -> dict[Key, Group]:
     """Returns the group of each weight. Raises: UserError if the patterns do not fit the model.
 
     keys: what identifies the weight at each path. A tied weight has several paths.

@@ -25,7 +25,7 @@ class UpdateSums:
     bytes_down: int = 0
 
     def __add__(self, other: UpdateSums) -> UpdateSums:
-        return UpdateSums(*map(add, astuple(self), astuple(other)))
+        return UpdateSums(*map(add, astuple(self), astuple(other), strict=True))
 
 
 @dataclass(frozen=True, slots=True)

@@ -11,7 +11,6 @@ import threading
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
-from typing import TypeVar
 
 import pika
 
@@ -21,8 +20,6 @@ from fluffle.broker.rabbitmq.amqp.connection import Link
 from fluffle.broker.rabbitmq.amqp.credentials import Credentials, Refusals
 from fluffle.broker.rabbitmq.amqp.token_renewal import TokenRenewal
 from fluffle.broker.topology import Topology
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True)
@@ -57,7 +54,7 @@ class ConnectionSettings:
         ]
 
 
-def wait_for(
+def wait_for[T](
     changed: threading.Condition,
     check: Callable[[], None],
     find: Callable[[], T],
@@ -128,7 +125,7 @@ class Port:
         if self._failure is not None:
             raise self._failure
 
-    def _wait_for(self, find: Callable[[], T], timeout_s: float | None = None) -> T:
+    def _wait_for[T](self, find: Callable[[], T], timeout_s: float | None = None) -> T:
         return wait_for(self._changed, self._check, find, timeout_s)
 
     def _fail(self, error: Exception) -> None:

@@ -10,7 +10,7 @@ from typing import Any
 
 from pika.channel import Channel
 
-from fluffle.broker.rabbitmq.amqp.base_port import T, wait_for
+from fluffle.broker.rabbitmq.amqp.base_port import wait_for
 from fluffle.broker.rabbitmq.amqp.channel_request import ChannelRequest, Command
 from fluffle.broker.rabbitmq.amqp.connection import Link
 from fluffle.broker.rabbitmq.amqp.consumer import Consumer
@@ -45,7 +45,7 @@ class LeaderContext:
         """The consuming connection's lock, on which threads wait for changes."""
         return self.consuming.changed
 
-    def wait_for(self, find: Callable[[], T], timeout_s: float) -> T:
+    def wait_for[T](self, find: Callable[[], T], timeout_s: float) -> T:
         """As ``changed.wait_for``. Raises: the errors of ``check``."""
         return wait_for(self.changed, self.check, find, timeout_s)
 

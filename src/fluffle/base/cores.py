@@ -23,7 +23,7 @@ def cores(root: Path = Path("/")) -> int:
         try:
             text = " ".join((folder / name).read_text() for name in _QUOTA_FILES[version])
             quota, period = map(int, text.split())
-        except (OSError, ValueError):  # "max", or a group that a container cannot see
+        except OSError, ValueError:  # "max", or a group that a container cannot see
             continue
         if quota > 0 and period > 0:
             count = min(count, math.ceil(quota / period))

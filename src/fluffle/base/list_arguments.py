@@ -26,7 +26,10 @@ def as_lists(
         takes_list = re.search(r"Sequence\[|tuple\[str", text) and "Mapping[" not in text
         return _listed(name, value) if takes_list else value
 
-    first = [*map(listed, signature.parameters, args), *args[len(signature.parameters) :]]
+    first = [
+        *map(listed, signature.parameters, args, strict=False),
+        *args[len(signature.parameters) :],
+    ]
     return first, {name: listed(name, value) for name, value in kwargs.items()}
 
 

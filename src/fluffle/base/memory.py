@@ -64,7 +64,7 @@ def memory_limits(root: Path = Path("/")) -> list[MemoryLimit]:
         try:
             limit = int((folder / names.limit_file).read_text())
             used = int((folder / names.use_file).read_text())
-        except (OSError, ValueError):  # no limit, or a group that a container cannot see
+        except OSError, ValueError:  # no limit, or a group that a container cannot see
             continue
         counters = _counters(folder / "memory.stat")
         outer = min(outer, counters.get("hierarchical_memory_limit", outer))
@@ -89,7 +89,7 @@ def memory_kills() -> int:
 def _counters(file: Path) -> dict[str, int]:
     try:
         return {name: int(count) for name, count in map(str.split, file.read_text().splitlines())}
-    except (OSError, ValueError):  # some sandboxes have only the limit and the use
+    except OSError, ValueError:  # some sandboxes have only the limit and the use
         return {}
 
 

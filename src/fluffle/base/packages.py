@@ -65,7 +65,7 @@ def unmet_requirement(package: str) -> str:
         wanted = Requirement(package)
         if wanted.marker is not None and not wanted.marker.evaluate():
             return ""
-    except (ValueError, KeyError):
+    except ValueError, KeyError:
         return "not understood"
     name = canonicalize_name(wanted.name)
     for one in TENSORFLOW if name in TENSORFLOW else (name,):

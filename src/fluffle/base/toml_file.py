@@ -23,7 +23,7 @@ def read_toml(path: Path, if_missing: str = "") -> dict[str, Any]:
     """
     try:
         content = path.read_bytes()
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         raise UserError(if_missing or f"there is no file {path}") from None
     except OSError as error:
         raise UserError(f"Cannot read {path}: {error.strerror}") from None

@@ -287,7 +287,7 @@ def _shown(value: object) -> str:
     """Returns a value as the user wrote it, shortened if it is long."""
     try:
         return printable(repr(value), 200)
-    except (ValueError, RecursionError):  # a number with too many digits for Python
+    except ValueError, RecursionError:  # a number with too many digits for Python
         return "a value that is too long to show"
 
 

@@ -27,8 +27,8 @@ def take_rate_function(given: dict[str, Any]) -> RateFunction | None:
     table = given.get("training")
     if isinstance(table, Mapping) and _is_function(table.get("learning_rate")):
         given["training"] = {**table, "learning_rate": 1.0}
-        function = table["learning_rate"]
-        return function
+        in_table: Callable[[int], Any] = table["learning_rate"]
+        return in_table
     return None
 
 

@@ -271,6 +271,6 @@ def _output(*command: str, timeout_s: float = _COMMAND_S) -> str:
             timeout=timeout_s,
             env=environment,
         )
-    except (OSError, subprocess.TimeoutExpired):
+    except OSError, subprocess.TimeoutExpired:
         return ""
     return done.stdout.strip() if done.returncode == 0 else ""

@@ -16,13 +16,12 @@ import weakref
 from collections import OrderedDict
 from collections.abc import Callable, Mapping, Sequence
 from types import CodeType
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import cloudpickle
 
 from fluffle.executors import errors
 
-T = TypeVar("T")
 #: The parts of a parcel, in order.
 Parcel = Sequence[bytes | memoryview]
 #: Returns how to pickle an object, or NotImplemented for the usual way.
@@ -82,7 +81,7 @@ def unpack(parcel: memoryview, copy: bool = True) -> Any:
     return pickle.loads(pickled, buffers=arrays)
 
 
-class CallPickler(Generic[T]):
+class CallPickler[T]:
     """Packs calls, and stores each of their common values once, for as long as the value exists."""
 
     def __init__(
@@ -123,7 +122,7 @@ class CallPickler(Generic[T]):
             self._drop(stored[1])
 
 
-def receive(places: Mapping[str, T], read: Callable[[T], Any]) -> None:
+def receive[T](places: Mapping[str, T], read: Callable[[T], Any]) -> None:
     """Read the common values of a call, unless this process still has them."""
     for key, place in places.items():
         if key not in _received:

@@ -228,7 +228,7 @@ class ProcessExecutor(RemoteExecutor):
     def _take_answer(self, child: _Child) -> None:
         try:
             place = child.connection.recv()
-        except (EOFError, OSError):
+        except EOFError, OSError:
             self._handle_child_exit(child)
             return
         result, error = child.answers.copy_of(place)

@@ -183,7 +183,7 @@ def _matches(pattern: str, path: Path, folder: Path) -> bool:
     """
     names = path.relative_to(folder).parts if "/" in pattern.rstrip("/") else [path.name]
     wanted = pattern.strip("/").split("/")
-    fits = len(names) == len(wanted) and all(map(fnmatchcase, names, wanted))
+    fits = len(names) == len(wanted) and all(map(fnmatchcase, names, wanted, strict=True))
     return fits and (path.is_dir() or not pattern.endswith("/"))
 
 

@@ -2,8 +2,8 @@
 
 A Python of the host may have a PyTorch or TensorFlow that Fluffle supports and that works on its
 GPU. The workers then use it, and change nothing in its environment. Otherwise, the host installs
-the centre's version, or an older one if its driver or GPU needs that. If the host has no Python
-that Fluffle supports, uv or the host's conda downloads one.
+the centre's version, or an older one if its driver or GPU needs that. If the host lacks the
+centre's version of Python, uv or the host's conda downloads it.
 """
 
 from __future__ import annotations
@@ -29,9 +29,6 @@ PYTHON = f"{sys.version_info[0]}.{sys.version_info[1]}"
 _FRAMEWORKS = {"torch": ("torch",), "tensorflow": TENSORFLOW}
 #: Packages whose names begin so must fit the framework's build, and not the centre's.
 _BUILT_TOGETHER = ("torch", "tensorflow", "numpy", "ml-dtypes")
-#: An image's framework was tried with the image's NumPy, and may fail with NumPy 2. PyArrow 26
-#: cannot be imported with NumPy 1, but does not tell pip.
-_WITH_NUMPY_1 = ("numpy<2", "pyarrow<26")
 
 
 class HostPython(BaseModel):
@@ -70,7 +67,7 @@ class Installation:
     def message(self, packages: Packages, gpus: HostGpus) -> dict[str, Any]:
         """Returns the installation for the agent."""
         kept = [f"{name}=={version}" for name, version in self.of_image.items()]
-        fixed = [*kept, *self._for_numpy()] or self.for_gpus
+        fixed = kept or self.for_gpus
         versions = [one for one in packages.versions if not self._may_differ(one)]
         # pip tries these in turn, because this Python or the project may need other versions.
         attempts = [[*fixed, *versions], fixed, self.for_gpus, []]
@@ -111,13 +108,9 @@ class Installation:
                 (intended if self._may_differ(pin) else others).append(difference)
         return ", ".join(intended), ", ".join(others)
 
-    def _for_numpy(self) -> tuple[str, ...]:
-        is_old = self.python.packages.get("numpy", "").startswith("1.")
-        return _WITH_NUMPY_1 if self.of_image and is_old else ()
-
     def _may_differ(self, pin: str) -> bool:
         if self.of_image:
-            return pin.startswith((*_BUILT_TOGETHER, *_names(self._for_numpy())))
+            return pin.startswith(_BUILT_TOGETHER)
         return pin.startswith("torch") and "torch" in _names(self.for_gpus)
 
 
@@ -131,15 +124,14 @@ def installations_for(
     frameworks = [names for names in _FRAMEWORKS.values() if needed.intersection(names)]
     of_frameworks = {name for names in frameworks for name in names}
     rest = [line for line in required if not _names([line]) & of_frameworks]
-    ordered = sorted(pythons, key=lambda python: python.version != PYTHON)
     images = []
-    for python in ordered:
+    for python in pythons:
         versions = [_version_in(python, names, packages) for names in frameworks]
         if versions and all(versions):
             of_image = {name: version for one in versions for name, version in one.items()}
             images.append(Installation(python, rest, for_gpus, of_image))
     images.sort(key=lambda one: bool(one.differences(packages, one.of_image)[0]))
-    return [*images, Installation(ordered[0], required, for_gpus)]
+    return [*images, Installation(pythons[0], required, for_gpus)]
 
 
 def frameworks_in(requirements: Iterable[str]) -> set[str]:

@@ -58,7 +58,7 @@ class Preparation:
                 case {"kind": "installed", "choice": int(choice), "packages": packages}:
                     self.packages = _PACKAGES.validate_python(packages)
                     self._describe(self._offered[choice])
-        except (ValidationError, IndexError):
+        except ValidationError, IndexError:
             raise HostError(_NOT_UNDERSTOOD) from None
 
     def _send_files(self, name: str, numbers: list[Any], offset: int, send: Send) -> None:

@@ -1,5 +1,5 @@
 """Prints facts about a host as JSON. The agent runs this file with each Python that it finds there,
-so it imports nothing of Fluffle. A Python that Fluffle does not support fails.
+so it imports nothing of Fluffle. A much older Python fails.
 """
 
 from __future__ import annotations
@@ -17,14 +17,9 @@ from importlib import import_module, metadata
 from pathlib import Path
 from typing import Any
 
-_SUPPORTED = ("3.11", "3.12", "3.13", "3.14")
-
 
 def _python() -> dict[str, Any]:
     version = f"{sys.version_info[0]}.{sys.version_info[1]}"
-    # PyTorch's optimizers fail on Python 3.11.0rc1, which Ubuntu 22.04 offers.
-    if version not in _SUPPORTED or sys.version_info.releaselevel != "final":
-        sys.exit(f"Python {sys.version.split()[0]} is not supported")
     for needed in ("sqlite3", "ssl", "venv"):
         import_module(needed)
     packages: dict[str, str] = {}

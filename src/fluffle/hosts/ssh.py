@@ -131,7 +131,7 @@ def _control(destination: Destination, *request: str) -> str | None:
             timeout=_CONTROL_S,
             text=True,
         )
-    except (OSError, subprocess.SubprocessError):
+    except OSError, subprocess.SubprocessError:
         return None
 
 
@@ -246,7 +246,7 @@ class SshConnection:
         try:
             self._ssh.stdin.write(content)
             self._ssh.stdin.flush()
-        except (OSError, ValueError):  # the output says why
+        except OSError, ValueError:  # the output says why
             return False
         return True
 

@@ -180,7 +180,7 @@ def _imports_in(content: bytes) -> Sequence[tuple[str, int]]:
     try:
         with safe_parsing():
             tree = ast.parse(content)
-    except (SyntaxError, ValueError):  # loading the file reports the error
+    except SyntaxError, ValueError:  # loading the file reports the error
         return []
     imports: list[tuple[str, int]] = []
     for node in ast.walk(tree):

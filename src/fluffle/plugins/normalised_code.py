@@ -26,7 +26,7 @@ def normalise_code(content: bytes) -> bytes:
         text = io.TextIOWrapper(io.BytesIO(content), encoding).read()
         code, mark, description = f"\n{text}".partition(_DESCRIPTION)
         return (_without_comments(code) + mark + description).encode()
-    except (SyntaxError, ValueError, tokenize.TokenError):
+    except SyntaxError, ValueError, tokenize.TokenError:
         return content
 
 

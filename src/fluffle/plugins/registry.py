@@ -17,13 +17,11 @@ from functools import cache
 from importlib import import_module
 from importlib.metadata import EntryPoint, entry_points
 from pathlib import Path
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal
 
 from fluffle.base.errors import UserError, closest_name, reraise_if_fatal
 from fluffle.plugins import OWN, user_code
 from fluffle.plugins.user_code import HERE, explain, is_custom, load_module, locate_class
-
-T = TypeVar("T")
 
 #: The environment variable with the folder of an experiment's files.
 FOLDER = "FLUFFLE_TASK"
@@ -187,7 +185,7 @@ def source_of(name: str) -> tuple[str, str]:
     return made, {HERE: "this process", "": "the installed package"}.get(file, file)
 
 
-def call_plugin(what: str, made: Any, action: Callable[[], T]) -> T:
+def call_plugin[T](what: str, made: Any, action: Callable[[], T]) -> T:
     """Calls ``action`` and returns its result. ``action`` uses a user's class, or an object of this
     class. An error in this class becomes a UserError that names the line in the class's file.
     """

@@ -305,8 +305,8 @@ def _draw_ends(axes: Axes, x: Floats, y: Floats, by: float, index: int) -> Float
     if not len(x):
         return y
     spread = {"xerr": x.std(ddof=1), "yerr": y.std(ddof=1) * by} if len(x) > 1 else {}
-    look = {**style.marker(index), "color": style.colour(index), "elinewidth": 1.0}
-    axes.errorbar([x.mean()], [y.mean() * by], **spread, **look)
+    look = {**style.marker(index), "color": style.colour(index), "elinewidth": 1.0, **spread}
+    axes.errorbar([x.mean()], [y.mean() * by], **look)
     return np.array([y.mean()])
 
 

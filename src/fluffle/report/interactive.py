@@ -101,8 +101,8 @@ def _names(series: Sequence[Series], drawn: list[list[Any]], width: int) -> Any:
     for index, (label, renderers) in enumerate(zip(labels, drawn, strict=True)):
         sample: Any = plot.line([np.nan], [np.nan], **_look(index))
         items.append(LegendItem(label={"value": label}, renderers=[sample, *renderers]))
-    look: Any = {"border_line_color": None, "location": "top_left", "margin": 0}
-    plot.add_layout(Legend(items=items, click_policy="hide", ncols=columns, **look))
+    look: Any = {"border_line_color": None, "location": "top_left", "margin": 0, "items": items}
+    plot.add_layout(Legend(click_policy="hide", ncols=columns, **look))
     return plot
 
 

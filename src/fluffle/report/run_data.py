@@ -357,7 +357,7 @@ def _updates(ledger: LedgerReader) -> UpdateArrays:
 def _columns(rows: Sequence[Sequence[Any]], kinds: Sequence[type]) -> Iterator[NDArray[Any]]:
     """Returns the columns of these rows as arrays of these types."""
     columns = zip(*rows, strict=True) if rows else ((),) * len(kinds)
-    return map(np.array, columns, kinds)
+    return map(np.array, columns, kinds, strict=False)
 
 
 def _confusion(path: Path, version: int) -> Ints | None:
@@ -368,7 +368,7 @@ def _confusion(path: Path, version: int) -> Ints | None:
         counts = np.array(found["counts"], np.int64)
         if counts.ndim != 2 or counts.shape[0] != counts.shape[1]:
             raise ValueError("not square")
-    except (ValueError, KeyError, TypeError):
+    except ValueError, KeyError, TypeError:
         raise UserError(f"{path} is not a confusion matrix. Remove the file.") from None
     # If the version differs, the run has continued after the export.
     return counts if found["version"] == version else None
@@ -389,7 +389,7 @@ def _turns(path: Path, elapsed_s: float) -> TurnTimes | None:
                     ended.pop(event["turn"], None)
                 elif event["event"] in ("arrived", "lost", "stopped"):
                     ended[event["turn"]] = (event["at"], event["event"])
-            except (ValueError, KeyError, TypeError):
+            except ValueError, KeyError, TypeError:
                 raise UserError(f"{path}: line {number} is not an event of a run") from None
     rows = [(*start, *ended.get(turn, (elapsed_s, "open"))) for turn, start in started.items()]
     return TurnTimes(*_columns(rows, (np.str_, float, float, np.str_)))

@@ -138,7 +138,8 @@ def _draw_calibration(axes: Axes, line: Line, colour: str) -> None:
 
 
 def _limits(risks: ArrayLike) -> tuple[float, float]:
-    low, high = float(np.min(risks)), float(np.max(risks))
+    values = np.asarray(risks, float)
+    low, high = float(values.min()), float(values.max())
     margin = 0.06 * max(high - low, high / 10, 1e-3)
     return low - margin, high + margin
 

@@ -100,7 +100,7 @@ def baselines_of(ledger: LedgerReader) -> Baselines | None:
         found = Baselines.model_validate_json(path.read_bytes())
     except FileNotFoundError:
         return None
-    except (OSError, ValidationError):
+    except OSError, ValidationError:
         raise UserError(f"{path} is damaged. Remove the file.") from None
     if [found.weights_sha256] == ledger.hashes()[-1:]:
         return found

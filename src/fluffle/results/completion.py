@@ -126,7 +126,7 @@ def _completion(folder: Path, planned: _Limit | None, has_halving: bool) -> Comp
     if status == "aborted" and experiment.aggregation.on_deadline != "abort":
         status = FINISHED
     limit = _Limit(experiment.experiment.versions, experiment.experiment.max_minutes or inf)
-    if status != FINISHED or planned is None or all(map(isclose, limit, planned)):
+    if status != FINISHED or planned is None or all(map(isclose, limit, planned, strict=False)):
         return Completion(status, is_planned=is_planned)
     if not has_halving and (limit.versions < planned.versions or limit.minutes < planned.minutes):
         return Completion(WAITING, is_planned=True)

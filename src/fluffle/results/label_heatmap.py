@@ -141,7 +141,7 @@ def _figure(shares: Shares) -> Figure:
     sizes.set_ylabel("examples")
     sizes.yaxis.set_major_locator(MaxNLocator(2))
     sizes.spines[["top", "right"]].set_visible(False)
-    most = shares.counts.max()
+    most = int(shares.counts.max())
     norm = LogNorm(0.5, most) if shares.skewed else Normalize(0, most)
     none = np.ma.masked_equal(shares.counts, 0)
     image = cells.imshow(none, cmap="Blues", norm=norm, aspect="auto", interpolation="nearest")

@@ -20,7 +20,7 @@ import threading
 from collections.abc import Callable
 from concurrent.futures import Executor, Future, ThreadPoolExecutor
 from functools import partial
-from typing import Any, Generic, NoReturn, TypeVar
+from typing import Any, NoReturn
 
 from fluffle.base.sizes import MIB
 from fluffle.executors.errors import AtBreakpoint, Lost
@@ -35,10 +35,9 @@ from fluffle.worker.services.job_slot import (
 )
 from fluffle.worker.services.slot_processes import warn_no_processes
 
-T = TypeVar("T")
 #: Returns a job. The pool calls it only when the job begins, so that the jobs that wait hold no
 #: client's state in memory.
-MakeJob = Callable[[], Callable[[Trainers], T]]
+type MakeJob[T] = Callable[[], Callable[[Trainers], T]]
 #: A call has at most this many jobs, which usually take at most this many seconds together.
 _MAX_IN_CALL = 8
 _CALL_S = 0.1
@@ -50,7 +49,7 @@ _SHORT_S = 0.04
 _BACKLOG_BYTES = 256 * MIB
 
 
-class PoolJob(Generic[T]):
+class PoolJob[T]:
     """A job's place in the pool. Later, it also has the job's result."""
 
     def __init__(self, make: MakeJob[T], length: float, stays: bool, shares: bool) -> None:
@@ -125,7 +124,7 @@ class Pool:
         by_size = max(_BACKLOG_BYTES // max(self.result_bytes, 1), 2 * self.slots)
         return min(self._max_backlog, by_size)
 
-    def submit(
+    def submit[T](
         self,
         due: float,
         make: MakeJob[T],
@@ -154,7 +153,7 @@ class Pool:
         self._hand_over()
         return job
 
-    def wait(self, job: PoolJob[T]) -> T:
+    def wait[T](self, job: PoolJob[T]) -> T:
         """Wait for the job's result. Raises: the error that the job raised; Broken."""
         self._wanted = job
         if not job.done:
@@ -244,7 +243,7 @@ class Pool:
             if self._wanted in jobs:
                 self._changed.notify()
 
-    def _keep(self, job: PoolJob[T], done: JobReport[T]) -> None:
+    def _keep[T](self, job: PoolJob[T], done: JobReport[T]) -> None:
         self.busy_s += done.seconds
         self._usual_s += (done.seconds - self._usual_s) / 4
         if not job.abandoned:
@@ -318,11 +317,11 @@ class Pool:
         return self._wanted if self._wanted is not None and not self._wanted.begun else None
 
 
-def _do_all(jobs: list[Callable[[Trainers], T]]) -> list[JobReport[T]]:
+def _do_all[T](jobs: list[Callable[[Trainers], T]]) -> list[JobReport[T]]:
     return [run_job(job) for job in jobs]
 
 
-def _build_job(job: PoolJob[T]) -> Callable[[Trainers], T]:
+def _build_job[T](job: PoolJob[T]) -> Callable[[Trainers], T]:
     """If a job cannot be made, this is its own error, and not that of the others in its call."""
     try:
         return job.make()

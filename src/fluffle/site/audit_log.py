@@ -105,7 +105,7 @@ class AuditLog:
             try:
                 self._append(_line(entry))
                 self._count = self._count + 1
-                self._head = entry["sha256"]
+                self._head = str(entry["sha256"])
                 # This file is not synced. So after a loss of power, the file may have an earlier
                 # hash. An earlier hash is in the chain, too.
                 os.pwrite(self._kept, f"{entry['sha256']}\n".encode(), 0)

@@ -225,7 +225,7 @@ def _with_strategy_of(study: Study, experiment: Experiment) -> Experiment:
     try:
         table = {key: parse_setting(text) for key, text in keys.items()}
         aggregation = strategies()[table["strategy"]].model_validate(table)
-    except (ValueError, TypeError, KeyError):
+    except ValueError, TypeError, KeyError:
         raise UserError(UNREADABLE) from None
     return experiment.model_copy(update={"aggregation": aggregation})
 

@@ -46,8 +46,6 @@ def unpack_folder(content: bytes, folder: Path) -> None:
     for left in (new, old):
         shutil.rmtree(left, ignore_errors=True)
     with tarfile.open(fileobj=io.BytesIO(content), mode="r:") as archive:
-        # Python has this filter since 3.11.4. A host's archive has passed ``check_is_plain``.
-        archive.extraction_filter = getattr(tarfile, "data_filter", None)
         for member in archive.getmembers():
             member.mode &= 0o755
             member.uid, member.gid, member.uname, member.gname = os.getuid(), os.getgid(), "", ""

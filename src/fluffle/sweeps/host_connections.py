@@ -128,8 +128,7 @@ class HostConnections:
                     threading.Thread(target=self._serve, args=(connection,), daemon=True).start()
 
     def _serve(self, connection: Connection) -> None:
-        # Python 3.11 asserts that a challenge has the right form.
-        with connection, suppress(AuthenticationError, AssertionError, ValidationError, *_LOST):
+        with connection, suppress(AuthenticationError, ValidationError, *_LOST):
             deliver_challenge(connection, self._key.encode())
             answer_challenge(connection, self._key.encode())
             hello = Hello.model_validate_json(connection.recv_bytes(_MAX_JSON_BYTES))

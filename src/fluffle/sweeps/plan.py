@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from fluffle.aggregator.ledger.disk import make_folder
 from fluffle.aggregator.ledger.provenance import ACCEPT, code_change
@@ -55,7 +55,6 @@ _LONGEST_NAMED = 90
 #: The settings to compare. Either lists of values by key (all combinations are compared), or a list
 #: of settings, or settings by name. Lists beside names apply to each name.
 Grid = Mapping[str, Sequence[Any] | Mapping[str, Any]] | Sequence[Mapping[str, Any]]
-T = TypeVar("T")
 
 
 class Case(NamedTuple):
@@ -345,7 +344,7 @@ def is_sweep(folder: Path) -> bool:
     return (folder / PLAN).is_file()
 
 
-def by_full_name(grid: Iterable[tuple[str, T]], document: Mapping[str, Any]) -> dict[str, T]:
+def by_full_name[T](grid: Iterable[tuple[str, T]], document: Mapping[str, Any]) -> dict[str, T]:
     """Returns the values by full key, TABLE.KEY. Raises: UserError if a key occurs twice."""
     grid = list(grid)
     strategy = strategy_in(document)

@@ -151,7 +151,7 @@ def test_dirichlet_by_class_gives_every_example_once_in_unequal_sizes_of_ten_at_
     sizes = [len(part) for part in parts]
     assert min(sizes) >= 10
     assert max(sizes) > 2 * min(sizes)
-    assert all(map(np.array_equal, parts, partition(by_class(0.5), labels, 10, 4)))
+    assert all(map(np.array_equal, parts, partition(by_class(0.5), labels, 10, 4), strict=True))
 
 
 def test_a_client_that_has_its_share_gets_none_of_the_classes_after() -> None:

@@ -213,7 +213,7 @@ def test_the_checks_for_a_gpu_refuse_what_the_cpu_refuses() -> None:
             try:
                 call(index)
                 expected = nullcontext()
-            except (IndexError, RuntimeError):
+            except IndexError, RuntimeError:
                 expected = pytest.raises(IndexError, match="not between")
             with expected, before_each_operation(check_ranges):
                 call(index)

@@ -35,16 +35,12 @@ pytestmark = pytest.mark.extras
 INDEXED = [*zip(X, Y, range(40), strict=True)]
 
 
-#: PyTorch 2.6 has no gradient of mse_loss for integers.
-MSE_OF_INTEGERS = "fails" if torch.__version__ < "2.7" else "compares each example"
-
-
 @pytest.mark.parametrize(
     ("loss", "why"),
     [
         (lambda o, y: (o - y).square().mean(), "compares each example"),
         (lambda o, y: F.mse_loss(o, y.float()), "compares each example"),
-        (lambda o, y: F.mse_loss(o, y), MSE_OF_INTEGERS),
+        (lambda o, y: F.mse_loss(o, y), "compares each example"),
         (lambda o, y: (o - y.view_as(o)).abs().mean() - (o * y).mean(), "compares each example"),
         (lambda o, y: F.binary_cross_entropy_with_logits(o, y), "fails"),
         (lambda o, y: F.huber_loss(o, y.view_as(o)), "fails"),

@@ -111,7 +111,7 @@ def test_pictures(seed, tmp_path, whole):
         try:
             image, labels = (one.numpy() for one in whole[0](row).values())
             is_right = (image == shown).all() and np.array_equal(labels[0], grey.T % 2)
-        except (RuntimeError, nibabel.filebasedimages.ImageFileError):
+        except RuntimeError, nibabel.filebasedimages.ImageFileError:
             is_right = False
         column = {"name": "image", "file": "picture", "channels": len(picture.getbands())}
         assert passes(folder.parent, column) == (is_right, True), (form, ending, picture.mode)

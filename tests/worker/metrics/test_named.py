@@ -64,7 +64,9 @@ def test_yes_or_no_labels_with_ties(labels, are_logits):
     found = measured(label_predictions, logits if are_logits else shares, y.squeeze(), are_logits)
     expected = of_predictions(y, logits > 0, "binary" if labels == 1 else "macro") | {
         "auc": sklearn.roc_auc_score(y, shares),
-        "balanced_accuracy": np.mean([*map(sklearn.balanced_accuracy_score, y.T, (logits > 0).T)]),
+        "balanced_accuracy": np.mean(
+            [*map(sklearn.balanced_accuracy_score, y.T, (logits > 0).T, strict=True)]
+        ),
         "perplexity": math.exp(sklearn.log_loss(y.ravel(), shares.ravel())),
     }
     assert found == pytest.approx(expected)

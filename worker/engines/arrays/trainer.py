@@ -191,7 +191,7 @@ class ArrayTrainer:
         try:
             count = count_examples(examples_of(self._task, "dataset").y)
             indices = np.arange(count, dtype=np.int32)[self._task.client_indices(client)]
-        except (UserError, IndexError):  # the task keeps its examples to itself
+        except UserError, IndexError:  # the task keeps its examples to itself
             return
         check_finite(self._task, "dataset", indices)
 
@@ -419,5 +419,5 @@ def numeric_metrics(metrics: Mapping[str, Any], where: str) -> dict[str, float]:
     """Returns the metrics as numbers."""
     try:
         return {str(name): float(value) for name, value in metrics.items()}
-    except (AttributeError, TypeError, ValueError):
+    except AttributeError, TypeError, ValueError:
         raise UserError(f"{where} must return its metrics as a dict of numbers") from None

@@ -12,12 +12,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal
 
 from fluffle.schemas import Tensors, UserError
 from fluffle.worker.training.algorithms.base import Given, Turn, TurnOf
 
-T = TypeVar("T")
 Kind = Literal["training", "gradient"]
 #: A function that answers requests of the same kind from several lanes: the arguments are the kind,
 #: the lanes, and the pair (start, given) of each lane. The result has an entry for each lane.
@@ -36,7 +35,7 @@ class _Asked(UserError):
         self.what = (start, given)
 
 
-def call_per_lane(
+def call_per_lane[T](
     turns: Sequence[TurnOf], call: Callable[[int, Turn], T], answer: Answer
 ) -> list[T | UserError]:
     """Calls ``call(lane, turn)`` for each lane, and returns the results. If a call raises an

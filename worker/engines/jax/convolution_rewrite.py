@@ -19,7 +19,7 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 from jax import lax
-from jax.extend.core import ClosedJaxpr, Jaxpr, Literal
+from jax.extend.core import Jaxpr, Literal
 
 from fluffle.worker.engines.jax import cpu_convolutions
 
@@ -109,7 +109,7 @@ def _operation_function(program: Any, operation: Any) -> Callable[..., Sequence[
     return run
 
 
-def _body(of_loop: ClosedJaxpr) -> ClosedJaxpr:
+def _body(of_loop: Jaxpr) -> Jaxpr:
     def body(*inputs: Any) -> list[Any]:
         return [*map(_plain, _run_program(of_loop.jaxpr, of_loop.consts, inputs))]
 
@@ -229,7 +229,7 @@ def _activation(
     """Returns an activation, with its derivative, for arrays in this order of axes."""
     kinds = [cpu_convolutions.array_of(v.aval.shape, v.aval.dtype) for v in operation.invars]
 
-    def computed(program: ClosedJaxpr, arrays: Sequence[Any]) -> list[Any]:
+    def computed(program: Jaxpr, arrays: Sequence[Any]) -> list[Any]:
         values = [_Transposition(a, order) if a.ndim else a for a in arrays]
         found = _run_program(program.jaxpr, program.consts, values)
         return [_transpose_to(value, order) for value in found]
@@ -311,7 +311,7 @@ def _pooling(x: Any, how: dict[str, Any], greatest: bool) -> _Transposition:
     window, strides, edges = ([how[name][axis] for axis in order] for name in names)
     x = _transpose_to(x, order)
     over = jnp.asarray(-jnp.inf if greatest else 0, x.dtype)
-    x = lax.pad(x, over, [(*edge, 0) for edge in edges])
+    x = lax.pad(x, over, [(low, high, 0) for low, high in edges])
     if greatest:
         return _Transposition(cpu_convolutions.max_pool(x, window, strides), order)
     return _Transposition(

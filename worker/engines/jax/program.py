@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from operator import itemgetter
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -32,7 +32,6 @@ from fluffle.worker.training.keras.micro_batches import divisor_of
 from fluffle.worker.training.keras.optimizers import build, make_keras_optimizer
 from fluffle.worker.training.phases import Stage
 
-C = TypeVar("C")
 Values = list[Any]
 
 
@@ -411,7 +410,7 @@ def _examples(shape: Shape, layout: StepLayout) -> Any:
     return layout.counts[-1].sum() + (0 if shape.ends_early else shape.rest)
 
 
-def _over_rows(
+def _over_rows[C](
     shape: Shape, step: Callable[[C, StepExamples], C], carry: C, layout: StepLayout, data: Any
 ) -> C:
     """Run ``step`` for the batches of one epoch; returns the last carry."""
@@ -429,7 +428,7 @@ def _over_rows(
     return carry
 
 
-def _scan_rows(step: Callable[[C, Any], C], carry: C, rows: Any, taken: Any = None) -> C:
+def _scan_rows[C](step: Callable[[C, Any], C], carry: C, rows: Any, taken: Any = None) -> C:
     """Run ``step(carry, row)`` for each row; returns the last ``carry``.
 
     In a loop, each lane needs its own copy of the initial values. So a single row is run without a

@@ -104,7 +104,7 @@ def _outputs_of(model: keras.Model) -> int | None:
     """
     try:
         outputs = keras.tree.flatten([layer.output for layer in model.layers])
-    except (AttributeError, ValueError):
+    except AttributeError, ValueError:
         return None
     shapes = [output.shape[1:] for output in outputs]
     if any(None in shape for shape in shapes):

@@ -13,7 +13,7 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import cached_property, partial
-from typing import Any, TypeVar
+from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -61,8 +61,6 @@ from fluffle.worker.training.keras.variables import non_trainable_of
 from fluffle.worker.training.model_trainer import EVALUATION_BATCH
 from fluffle.worker.training.seeds import Purpose, RandomStreams, optimizer_group
 from fluffle.worker.type_aliases import Nested
-
-T = TypeVar("T")
 
 #: How many clients are compared to find out whether all clients are equal.
 _COMPARED = 50
@@ -420,7 +418,7 @@ class _Bundle:
     #: state after the second training, which the client keeps.
     again: Sequence[Tensors]
 
-    def filled(self, values: Sequence[T]) -> list[T]:
+    def filled[T](self, values: Sequence[T]) -> list[T]:
         """Returns a value for each lane. Idle lanes repeat the first value."""
         return [*values, *[values[0]] * (self.lanes - len(values))]
 

@@ -76,7 +76,7 @@ def tensor(array: Leaf, part: str) -> Tensor:
     """
     try:
         return tf.constant(array)
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         _check_columns(array, part)
         raise UserError(
             f"{part}(): the examples do not have one shape. If the examples have different "

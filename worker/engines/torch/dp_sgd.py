@@ -119,7 +119,7 @@ class TorchDpSgdTrainer(DpSgdTrainer, TorchTrainer):
     def _use_vmap(self, row: int, ghosts: ByCall, at_once: int) -> None:
         """Use vmap from now on, if several rows fit. Raises: the error of a trial with this row."""
         if at_once > 1:
-            self._vectorised(np.array([row, row]), np.array([0, 1]), ghosts)
+            self._vectorised(np.array([row, row], np.int32), np.arange(2, dtype=np.int32), ghosts)
             self._vectorises, self._ghosts, self._rows_at_once = True, ghosts, at_once
 
     def _working_row(self) -> int:
@@ -171,7 +171,7 @@ class TorchDpSgdTrainer(DpSgdTrainer, TorchTrainer):
 
     def _row(self, row: int) -> TorchBatch:
         """``collate`` and ``augment`` get single rows, because they may pad or mix a batch."""
-        rows = np.array([row])
+        rows = np.array([row], np.int32)
         batch = _made_up_batch(self._blank, rows) if row <= BLANK else self._examples.take(rows)
         return self._augmented(1, batch)[1]
 

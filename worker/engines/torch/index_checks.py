@@ -45,7 +45,8 @@ def check_ranges(operation: str, arguments: Sequence[Any]) -> None:
 
 def _ranges(operation: str, arguments: Sequence[Any]) -> Iterator[tuple[Tensor, int, int]]:
     """Yields each limited argument, with the least and the largest value that it may have."""
-    match operation.strip("_"), *arguments:
+    call: list[Any] = [operation.strip("_"), *arguments]
+    match call:
         case "embedding" | "embedding_bag" | "embedding_bag_forward_only", table, tokens, *_:
             yield tokens, 0, len(table) - 1
         case "nll_loss_forward" | "nll_loss2d_forward", outputs, labels, _, _, ignored:

@@ -158,7 +158,14 @@ class TorchTrainer(ModelTrainer):
                 return self._run_epochs(job, stop, whole, given, purpose)
         self._optimizer.begin(job, purpose, None)
         trained = self._run_epochs(job, stop, whole, given, purpose)
-        if all(map(np.array_equal, group("trainable", whole), group("trainable", trained.tensors))):
+        if all(
+            map(
+                np.array_equal,
+                group("trainable", whole),
+                group("trainable", trained.tensors),
+                strict=False,
+            )
+        ):
             raise UserError(
                 "no weight has changed, because the gradients overflow in float16 with any loss "
                 "scale. Set mixed_precision='bfloat16', or standardize the inputs and targets."

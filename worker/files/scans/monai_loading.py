@@ -16,7 +16,7 @@ _OTHER_UNITS = {1: "metres", 3: "microns"}
 def spacing_of(affine: NDArray[Any], axes: int = 3) -> NDArray[Any]:
     """Returns the length of a step on each axis. As in MONAI, a length of 0 counts as 1."""
     lengths = np.linalg.norm(affine[:axes, :axes], axis=0)
-    return np.where(lengths == 0, 1, lengths)
+    return np.asarray(np.where(lengths == 0, 1, lengths))
 
 
 def loaded_affine(image: Any) -> NDArray[Any]:

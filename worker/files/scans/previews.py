@@ -79,7 +79,7 @@ def _plane(image: Any, place: int) -> NDArray[Any]:
 def _resized(plane: NDArray[Any], extent: NDArray[Any]) -> NDArray[np.float32]:
     sizes = np.fmax(1, _PIXELS * extent / extent.max()).astype(int)
     places = (np.arange(new) * old // new for old, new in zip(plane.shape, sizes, strict=False))
-    return plane[np.ix_(*places)].astype(np.float32)
+    return np.asarray(plane[np.ix_(*places)], np.float32)
 
 
 def _render_slice(

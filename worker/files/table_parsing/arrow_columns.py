@@ -129,7 +129,7 @@ def texts(column: ArrowColumn) -> list[str]:
     """Returns the cells of any column as text. An empty cell is ""."""
     try:
         return ["" if cell is None else str(cell) for cell in column.to_pylist()]
-    except (ValueError, OverflowError, LookupError):
+    except ValueError, OverflowError, LookupError:
         # Python's times have no nanoseconds and no year above 9999, and need a known time zone.
         if column.type.num_fields:
             return [f"<{column.type}>"] * len(column)

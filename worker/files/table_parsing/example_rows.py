@@ -198,7 +198,7 @@ def _ends_in_statistics(read: _Read) -> bool:
 def _is_statistic(column: NDArray[np.float64]) -> bool:
     data = column[:-1]
     known = [data.sum(), data.mean(), np.median(data), data.min(), data.max()]
-    known += [data.std(), len(data)]
+    known += [data.std(), np.float64(len(data))]
     if len(data) > 1:
         known.append(data.std(ddof=1))
     return bool(np.isclose(known, column[-1], rtol=1e-3).any())

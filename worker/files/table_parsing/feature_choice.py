@@ -87,7 +87,7 @@ def _are_row_numbers(column: ArrowColumn, in_any_order: bool) -> bool:
     """Row numbers count up, and may restart at 0. in_any_order: or they are only unique."""
     try:
         numbers = column.cast(pa.int64()).to_numpy()
-    except (pa.ArrowInvalid, pa.ArrowNotImplementedError):
+    except pa.ArrowInvalid, pa.ArrowNotImplementedError:
         return False
     if in_any_order and len(np.unique(numbers)) == len(numbers):
         return True

@@ -252,7 +252,7 @@ class SingleCells:
         codes = np.full(len(column), -1)
         codes[wanted] = rows
         self._drop(place, np.isin(codes, [*errors]), lambda row: errors[codes[row]])
-        return np.take(np.array([*found, None], object), codes)
+        return np.asarray(np.array([*found, None], object)[codes])
 
     def _drop(self, place: int, is_wrong: NDArray[np.bool_], why: Callable[[int], str]) -> None:
         table = self._table

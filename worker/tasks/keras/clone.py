@@ -156,7 +156,7 @@ def _copy_layer(layer: keras.Layer) -> keras.Layer:
     arguments = None if is_keras else arguments_of(layer)
     try:
         return type(layer).from_config((arguments or {}) | layer.get_config())
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         if is_keras and isinstance(layer, keras.Model):
             return _cloned(layer)
         if arguments is None:

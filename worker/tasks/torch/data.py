@@ -177,7 +177,7 @@ def _has_items(data: Any) -> bool:
         return True
     try:
         data[0]
-    except (LookupError, TypeError, AttributeError):
+    except LookupError, TypeError, AttributeError:
         return False
     return True
 

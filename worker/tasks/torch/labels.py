@@ -103,7 +103,7 @@ def _listed_labels(data: Any, label: Place | None) -> NDArray[Any] | None:
         of_all = _listed_labels(data.dataset, label)
         if of_all is None or len(of_all) != len(data.dataset):
             return None
-        return np.take(of_all, np.asarray(data.indices, int), axis=0)
+        return np.asarray(np.take(of_all, np.asarray(data.indices, int), axis=0))
     for name in ("targets", "labels"):  # as in torchvision
         listed: Any = getattr(data, name, None)
         if hasattr(listed, "detach"):

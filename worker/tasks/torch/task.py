@@ -446,7 +446,7 @@ def torch_task(
         "outputs": outputs,
         "ignore_index": ignore_index,
     }
-    functions = {
+    functions: dict[str, Any] = {
         "loss": loss,
         "step": step,
         "augment": augment,

@@ -297,7 +297,7 @@ class DpSgdTrainer(ModelTrainer):
     def _clipped_gradient(self, row: int) -> tuple[float, list[Tensor]] | Exception:
         """Returns the norm of this row's gradient, and the gradient with a norm of at most 1."""
         try:
-            gradients = self._gradients(np.array([row]), np.zeros(1, np.int32))
+            gradients = self._gradients(np.array([row], np.int32), np.zeros(1, np.int32))
         except Exception as error:
             return error
         sums = self._on_device(np.zeros(sum(self._sizes), np.float32))
@@ -369,7 +369,7 @@ class DpSgdTrainer(ModelTrainer):
                     beat()  # a step may be long, and only this machine sees the number of beats
                 self._descend(sums, self._table.clip_norm / (noise.sampling_rate * count))
         if self._blank_works:  # an error that began later, such as a full GPU, is no patient's
-            self._gradients(np.array([BLANK]), np.zeros(1, np.int32))
+            self._gradients(np.array([BLANK], np.int32), np.zeros(1, np.int32))
         if (zeros := left_out.count()) > 2 * self._logged.get(job.client, 0):
             self._logged[job.client] = zeros
             _log.warning(

@@ -45,7 +45,7 @@ def model_in(file: Path, names: Mapping[str, Any]) -> keras.Model:
     with seeded(0):
         try:
             return keras.saving.load_model(file, custom_objects=dict(names))
-        except (TypeError, ValueError):  # a loss or a metric of the user is unknown here
+        except TypeError, ValueError:  # a loss or a metric of the user is unknown here
             return keras.saving.load_model(file, custom_objects=dict(names), compile=False)
 
 

@@ -115,7 +115,7 @@ def floats(metrics: dict[str, Any]) -> dict[str, float]:
     for name, value in _flattened(metrics).items():
         try:
             values = np.asarray(value, np.float64)
-        except (TypeError, ValueError):  # Keras allows them in the results of a model's own step
+        except TypeError, ValueError:  # Keras allows them in the results of a model's own step
             continue
         if values.ndim == 0:
             found[name] = float(values)

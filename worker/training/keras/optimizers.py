@@ -45,7 +45,7 @@ def build(optimizer: keras.Optimizer, variables: Sequence[Variable]) -> dict[int
     other variables of the optimizer start with fixed values, and have these values after this call.
     """
     values = [keras.ops.copy(v) for v in variables]
-    marks = dict[tuple[float, tuple[int, ...]], int]()
+    marks = dict[tuple[object, ...], int]()
     for i, v in enumerate(variables):
         mark = (128.0 + i % 128) * 2 ** (i // 128 % 8)  # every dtype can represent this number
         marks[mark, tuple(v.shape)] = i

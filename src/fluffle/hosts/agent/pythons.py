@@ -10,18 +10,14 @@ from typing import Dict, Iterator, List, Tuple
 from fluffle.hosts.agent import connection, folders, programs
 from fluffle.hosts.agent.connection import HostError, Json, report
 
-_VERSIONS = ("3.11", "3.12", "3.13", "3.14")
-
 
 def supported(version: str, root: str, fluffle: str) -> List[Json]:
-    """Returns the facts of each Python that Fluffle supports. If there is none, it fetches one of
-    this version.
-    """
+    """Returns the facts of each Python of this version. If there is none, it fetches one."""
     own = os.path.join(root, "python")
     with folders.locked(own):
         if os.path.exists(own + ".unfinished"):
             shutil.rmtree(own, ignore_errors=True)
-        found = _installed(root, fluffle) or _fetch(version, root, fluffle)
+        found = _installed(version, root, fluffle) or _fetch(version, root, fluffle)
         with contextlib.suppress(FileNotFoundError):
             os.unlink(own + ".unfinished")
     return found
@@ -49,14 +45,16 @@ def pip_of(python: str, version: str, root: str) -> List[str]:
     return [python, os.path.join(wheel, "pip")]
 
 
-def _installed(root: str, fluffle: str) -> List[Json]:
+def _installed(version: str, root: str, fluffle: str) -> List[Json]:
     paths: Dict[Tuple[str, str], str] = {}
-    for name in ("3", *_VERSIONS):
+    for name in ("3", version):
         for path in programs.find("python" + name, root):
             # The Python of a virtual environment is a link, but has packages of its own.
             paths.setdefault(tuple(map(os.path.realpath, (os.path.dirname(path), path))), path)  # type: ignore[arg-type]
     answers = ((path, programs.probe(path, fluffle, "python")) for path in paths.values())
-    return [dict(facts, path=path) for path, facts in answers if facts]
+    return [
+        dict(facts, path=path) for path, facts in answers if facts and facts["version"] == version
+    ]
 
 
 def _fetch(version: str, root: str, fluffle: str) -> List[Json]:
@@ -68,23 +66,23 @@ def _fetch(version: str, root: str, fluffle: str) -> List[Json]:
         open(own + ".unfinished", "w").close()
         shutil.rmtree(own, ignore_errors=True)
         error = programs.call(command, UV_PYTHON_INSTALL_DIR=own, UV_PYTHON_BIN_DIR=own)
-        found = [] if error else _installed(root, fluffle)
+        found = [] if error else _installed(version, root, fluffle)
         if found:
             return found
         error = f"{name}: {error or 'its Python does not work'}"
     raise _no_python(
+        version,
         error,
         "If the host cannot reach GitHub, you can also install conda or micromamba there, or name "
         "a mirror with export UV_PYTHON_INSTALL_MIRROR=URL in the file of --hosts.",
     )
 
 
-def _no_python(error: str, remedy: str) -> HostError:
+def _no_python(version: str, error: str, remedy: str) -> HostError:
     """The error is shortened, because the centre cuts off the end of a long message."""
     return HostError(
-        f"it has no Python {_VERSIONS[0]} to {_VERSIONS[-1]} (Ubuntu 22.04's 3.11.0rc1 does not "
-        f"count), and cannot download one ({error[:200]}). Rent an image with one, such as Ubuntu "
-        f"24.04. {remedy}"
+        f"it has no Python {version}, and cannot download it ({error[:200]}). Rent an image that "
+        f"has it. {remedy}"
     )
 
 
@@ -113,6 +111,7 @@ def _installers(version: str, root: str) -> Iterator[List[str]]:
         error = programs.call([*pip, "install", *options, "uv"])
         if error:
             raise _no_python(
+                version,
                 f"pip: {error}",
                 "If pip there cannot reach its index, add export PIP_INDEX_URL=URL to the file of "
                 "--hosts.",

@@ -8,7 +8,6 @@ import time
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Generic, TypeVar
 
 from pydantic import ValidationError
 
@@ -29,8 +28,6 @@ from fluffle.schemas.wire.protocol import Mismatch
 
 _log = logging.getLogger(__name__)
 
-T = TypeVar("T", bound=Strict)
-
 
 def request_for(experiment: Experiment, code: Path, subject: str = STATISTICS) -> Request:
     """Returns a request with the plan and the task that a run of this experiment would have."""
@@ -49,7 +46,7 @@ def request_for(experiment: Experiment, code: Path, subject: str = STATISTICS) -
 
 
 @dataclass
-class Answers(Generic[T]):
+class Answers[T: Strict]:
     """What has come of a request. Each site is in one of the three maps."""
 
     kind: type[T]
@@ -84,7 +81,7 @@ class Requester:
     #: These sites have let one wait run out. They get further requests, but are not awaited.
     _absent: set[str] = field(default_factory=set)
 
-    def answered(self, request: Request, kind: type[T]) -> Answers[T]:
+    def answered[T: Strict](self, request: Request, kind: type[T]) -> Answers[T]:
         """Returns the answers that the broker has already, without asking."""
         answers, wanted = Answers(kind), request.id
         for site, answer in letters_from_sites(
@@ -93,7 +90,7 @@ class Requester:
             answers.add(site, answer)
         return answers
 
-    def ask(self, request: Request, sites: Sequence[str], kind: type[T]) -> Answers[T]:
+    def ask[T: Strict](self, request: Request, sites: Sequence[str], kind: type[T]) -> Answers[T]:
         """Ask these sites, and wait while one of them is at work. kind: that of the figures."""
         waits = {site: SiteWait(self.wait_s) for site in sites}
         mismatches = self._wait(request, waits)

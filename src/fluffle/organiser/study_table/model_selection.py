@@ -117,7 +117,7 @@ class ChosenVersion:
             return _STORED.validate_json((self.folder / FINDINGS).read_bytes())
         except FileNotFoundError:
             return {}
-        except (OSError, ValidationError):
+        except OSError, ValidationError:
             raise UserError(f"{self.folder / FINDINGS} is damaged. Remove the file.") from None
 
 

@@ -19,5 +19,5 @@ def answers_in(folder: Path) -> dict[str, PatientSummary | str]:
         return STORED.validate_json((folder / FILE).read_bytes())
     except FileNotFoundError:
         return {}
-    except (OSError, ValidationError):
+    except OSError, ValidationError:
         raise UserError(f"{folder / FILE} is damaged. Remove the file.") from None

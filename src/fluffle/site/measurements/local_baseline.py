@@ -71,7 +71,7 @@ class Comparison:
         rows = self.rows()
         widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
         for row in rows:
-            yield "  ".join(map(str.ljust, row, widths)).rstrip()
+            yield "  ".join(map(str.ljust, row, widths, strict=False)).rstrip()
         if not self.metrics:
             yield "No metric is a number for both models. A training may have diverged."
         elif self.why_no_interval:

@@ -122,7 +122,7 @@ def _scores_and_truth(
 ) -> tuple[Array, Array] | None:
     try:
         scores, truth = finite_scores(trainer, weights, scope)
-    except (ChildLost, Interrupted):
+    except ChildLost, Interrupted:
         raise
     except UserError as error:
         _log.debug(f"{_NO_SCORES}: {error}")
@@ -142,7 +142,7 @@ def _jackknife(
             sanitise_metrics(trainer.evaluate(weights, replace(scope, test_indices=rest))[0])
             for rest in jackknife_samples(patients, groups)
         ]
-    except (ChildLost, Interrupted):
+    except ChildLost, Interrupted:
         raise
     except UserError as error:
         _log.warning(f"at most the AUC gets an interval: {error}", extra={"kind": "no intervals"})
@@ -163,7 +163,7 @@ def _of_each_example(
             trainer.evaluate(weights, replace(scope, test_indices=one))[0]
             for one in np.arange(examples, dtype=np.int32)[:, None]
         ]
-    except (ChildLost, Interrupted):
+    except ChildLost, Interrupted:
         raise
     except UserError as error:
         _log.warning(f"missed lesions and false findings are not counted: {error}")

@@ -168,7 +168,7 @@ class OverlapDetector:
             return SeenExamples.model_validate_json((self._folder / f"{run_id}.json").read_bytes())
         except FileNotFoundError:
             return SeenExamples()
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return SeenExamples(held_out="damaged")
 
     def _store(self, run_id: str, memory: SeenExamples) -> None:

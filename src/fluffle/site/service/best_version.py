@@ -37,7 +37,7 @@ def keep_best_version(
             raise UserError("its download did not end")
         file = _store(site, whole.model, version, ModelStore(folder, whole.model, result))
         _log.info(f"the best version, {version}, is stored in {file}")
-    except (OtherTask, Recalled):
+    except OtherTask, Recalled:
         pass  # the site has refused this run
     except Closed:
         raise

@@ -76,7 +76,7 @@ class GrowingData:
             self._held_out, self._came_in = map(self._sides.pop, ("rows/held_out", "rows/came_in"))
         except FileNotFoundError:
             pass
-        except (OSError, ValueError, KeyError):
+        except OSError, ValueError, KeyError:
             raise UserError(
                 f"{file} cannot be read, and it says which rows are held out. Restore it, or "
                 "delete it and start a new run."

@@ -93,7 +93,7 @@ def keep_result(
             lacking = "the comparison with training alone"
             kept.add(_compare_with_alone(site, plan, stored, model.version))
             _log.info(f"the report in {kept.folder} now compares both models")
-    except (OtherTask, Recalled):
+    except OtherTask, Recalled:
         pass  # the site has refused this run
     except Closed:
         raise

@@ -111,7 +111,8 @@ class RequestHandler:
         if decisions == tasks.decisions_stamp():
             askings += self._take_repetitions(request)
         for asked in askings:
-            answer = Answer(**result.answer | {"request_id": asked.id, "asked_at": asked.sent_at})
+            fields = result.answer | {"request_id": asked.id, "asked_at": asked.sent_at}
+            answer = Answer.model_validate(fields)
             if not self._gate.send_letter(
                 answer,
                 lambda: tasks.decisions_stamp() == decisions,

@@ -18,7 +18,6 @@ import hashlib
 import os
 from collections.abc import Callable
 from pathlib import Path
-from typing import TypeVar
 
 from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec
@@ -38,7 +37,6 @@ from fluffle.schemas import UserError
 from fluffle.site.setup.file_writing import write_file
 from fluffle.site.setup.folder import CERTIFICATE, KEY, NEW_KEY
 
-T = TypeVar("T")
 AUTHORITY = "ca.pem"
 AUTHORITY_KEY = "ca.key"
 #: How long an authority is valid.
@@ -184,9 +182,9 @@ def _write_key(path: Path, key: ec.EllipticCurvePrivateKey) -> None:
     write_file(path, pem.decode(), private=True)
 
 
-def _load(load: Callable[[bytes], T], path: Path, what: str) -> T:
+def _load[T](load: Callable[[bytes], T], path: Path, what: str) -> T:
     try:
         with explain_os_errors(f"read {path}"):
             return load(path.read_bytes())
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         raise UserError(f"{path} is not {what} (PEM)") from None

@@ -68,7 +68,7 @@ class Invitation:
             if found.pop("kind") != KIND:
                 raise ValueError
             made = cls(**found)
-        except (ValueError, KeyError, TypeError, AttributeError):
+        except ValueError, KeyError, TypeError, AttributeError:
             raise UserError(
                 f"{path} is not an invitation. `fluffle site invite` creates an invitation."
             ) from None

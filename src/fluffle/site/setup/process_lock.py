@@ -91,7 +91,7 @@ def _has_open(pid: int, file: Path) -> bool:
             opened = list(Path(f"/proc/{pid}/fd").iterdir())
         else:
             opened = [Path(one.path) for one in psutil.Process(pid).open_files()]
-    except (OSError, psutil.Error):
+    except OSError, psutil.Error:
         return False
     for one in opened:
         with suppress(OSError):  # closed meanwhile

@@ -157,7 +157,7 @@ class AccountFile:
         try:
             for line in self._files[file].new_updates(file):
                 self.lines.setdefault(line["sha256"], {**line, **origin})
-        except (OSError, ValueError):
+        except OSError, ValueError:
             self.damage = (
                 f"one of the site's audit logs cannot be read, and the privacy budget needs it. "
                 f"Restore {file}"

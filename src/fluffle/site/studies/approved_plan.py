@@ -51,5 +51,5 @@ def plan_of_study(study: Study, site: str, seed: int) -> Plan:
             rounding = {"max_value": usual.max_value, "scale": scale_of(usual, usual.min_clients)}
             tables["secure"] = {"max_weight": usual.max_weight, **rounding, **masked}
         return Plan.model_validate({**tables, "seed": seed, "sends": "delta", "residents": site})
-    except (ValueError, TypeError, AttributeError):
+    except ValueError, TypeError, AttributeError:
         raise UserError(UNREADABLE) from None

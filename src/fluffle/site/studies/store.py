@@ -360,5 +360,5 @@ def _read(file: Path, sha256: str) -> Study | None:
 def _user() -> str:
     try:
         return getpass.getuser()
-    except (KeyError, OSError):  # a container's user may have no name
+    except KeyError, OSError:  # a container's user may have no name
         return str(os.getuid())

@@ -13,7 +13,7 @@ import time
 import unicodedata
 from contextlib import suppress
 from pathlib import Path
-from typing import Literal, TypeVar
+from typing import Literal
 
 from filelock import FileLock
 from pydantic import TypeAdapter, ValidationError
@@ -27,7 +27,6 @@ from fluffle.site.studies.store import STUDIES, StudyStore, signature
 
 _log = logging.getLogger(__name__)
 
-T = TypeVar("T")
 Work = Literal["loading", "training", "assessment"]
 
 #: How many different texts are kept for each study.
@@ -136,11 +135,11 @@ def _readable(text: str) -> str:
     )[:_MAX_TEXT]
 
 
-def _read(file: Path, form: TypeAdapter[list[T]]) -> list[T]:
+def _read[T](file: Path, form: TypeAdapter[list[T]]) -> list[T]:
     try:
         return form.validate_json(file.read_bytes())
     except FileNotFoundError:
         return []
-    except (OSError, ValidationError):
+    except OSError, ValidationError:
         _log.warning(f"{file} is unreadable, so it is ignored", extra={"kind": "kept errors"})
         return []

@@ -14,7 +14,7 @@ import json
 import mmap
 from collections.abc import Callable, Iterable
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 from pydantic import ValidationError
@@ -23,8 +23,6 @@ from fluffle.base.sizes import MIB, human_bytes
 from fluffle.schemas import DecodeError, Tensors
 from fluffle.schemas.codec import MAX_DATA_BYTES, MAX_TENSORS, Buffer, iter_pack, one_line, unpack
 from fluffle.site.training_process.protocol import Value
-
-V = TypeVar("V", bound=Value)
 
 #: The child begins with a line of these bytes and its release. A launcher may print before that.
 GREETING = b"\0fluffle child "
@@ -54,7 +52,7 @@ def frame_of(value: Value) -> list[Buffer]:
     return [sum(map(len, pieces)).to_bytes(_LENGTH_BYTES), *pieces, b"\n"]
 
 
-def read_frame(fill: Callable[[memoryview], None], kinds: Iterable[type[V]]) -> V:
+def read_frame[V: Value](fill: Callable[[memoryview], None], kinds: Iterable[type[V]]) -> V:
     """Returns the next value, which must have one of these classes.
 
     fill: fills a buffer with the next bytes. Raises: DecodeError for any other bytes.
@@ -70,7 +68,7 @@ def read_frame(fill: Callable[[memoryview], None], kinds: Iterable[type[V]]) -> 
     return _decoded(body[:-1].toreadonly(), kinds)
 
 
-def _decoded(body: Buffer, kinds: Iterable[type[V]]) -> V:
+def _decoded[V: Value](body: Buffer, kinds: Iterable[type[V]]) -> V:
     head, arrays = unpack(body, MAX_ARRAYS)
     kind = next((one for one in kinds if one.__name__ == head.get("type")), None)
     if kind is None or arrays is None or _FIELDS not in arrays:
@@ -87,5 +85,5 @@ def _decoded(body: Buffer, kinds: Iterable[type[V]]) -> V:
     except ValidationError as error:
         first = error.errors(include_url=False, include_input=False)[0]
         raise DecodeError(one_line(f"{first['loc']}: {first['msg']}")) from None
-    except (ValueError, TypeError, KeyError, RecursionError):
+    except ValueError, TypeError, KeyError, RecursionError:
         raise DecodeError("the frame's fields cannot be read") from None

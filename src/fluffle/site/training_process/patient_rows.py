@@ -52,7 +52,10 @@ def read_patients(plan: Plan, validates: bool) -> PatientRows:
     (match,) = matches_of(task).values()
     rows = rows_in(match)
     holds_out = not validates and type(task).test is not ArrayTask.test
-    if not (holds_out and any(map(is_binary_outcome, described(plan.task.columns), rows.values))):
+    if not (
+        holds_out
+        and any(map(is_binary_outcome, described(plan.task.columns), rows.values, strict=False))
+    ):
         return rows
     return rows.model_copy(update={"held_out": [*_held_out(plan)]})
 

@@ -29,7 +29,7 @@ from fluffle.site.training_process.protocol import (
     Failure,
     LogLine,
     ProgressSnapshot,
-    Reply,
+    Value,
 )
 from fluffle.site.training_process.sandbox import CHILD, HIDDEN_LIBRARIES, Sandbox
 from fluffle.worker.training.progress import mirroring
@@ -150,7 +150,9 @@ class ChildProcess:
         """See ``Child``."""
         return self._requests.closed or self._process.poll() is not None
 
-    def ask(self, request: ChildRequest[Reply], check: Callable[[], None]) -> Reply | Failure:
+    def ask[Reply: Value](
+        self, request: ChildRequest[Reply], check: Callable[[], None]
+    ) -> Reply | Failure:
         """See ``Child``. Raises: ChildLost without a valid reply."""
         self._check = check
         self._is_busy = True
@@ -160,7 +162,7 @@ class ChildProcess:
             reply = self._await(request.reply_type())
             self._is_busy = False
             return reply
-        except (EOFError, BrokenPipeError):
+        except EOFError, BrokenPipeError:
             raise self._cause_of_end() from None
         except DecodeError as error:
             why = f"{error}. {LAUNCHER_RULE}" if self._has_launcher else str(error)
@@ -200,7 +202,7 @@ class ChildProcess:
                 f"{version('fluffle')}. Install the same release for python in site.toml."
             )
 
-    def _await(self, kind: type[Reply]) -> Reply | Failure:
+    def _await[Reply: Value](self, kind: type[Reply]) -> Reply | Failure:
         with mirroring() as mirror:
             while True:
                 value = read_frame(self._fill, (kind, Failure, ProgressSnapshot, LogLine))

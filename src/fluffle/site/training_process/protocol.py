@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from pathlib import Path
-from typing import Annotated, Any, Generic, Literal, Protocol, Self, TypeVar
+from typing import Annotated, Any, Literal, Protocol, Self
 
 import numpy as np
 from numpy.typing import NDArray
@@ -264,10 +264,8 @@ class FileChunk(Value):
 
 # ---- requests
 
-Reply = TypeVar("Reply", bound=Value)
 
-
-class ChildRequest(Value, Generic[Reply]):
+class ChildRequest[Reply: Value](Value):
     """The child answers with a ``Reply`` or a ``Failure``."""
 
     @classmethod
@@ -457,7 +455,9 @@ class Child(Protocol):
         """Whether it is known that no request can be answered."""
         ...
 
-    def ask(self, request: ChildRequest[Reply], check: Callable[[], None]) -> Reply | Failure:
+    def ask[Reply: Value](
+        self, request: ChildRequest[Reply], check: Callable[[], None]
+    ) -> Reply | Failure:
         """check: called regularly. It may raise an error, which ends the child."""
         ...
 

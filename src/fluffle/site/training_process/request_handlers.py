@@ -23,7 +23,7 @@ from fluffle.site.training_process.hub_download import fetch
 from fluffle.site.training_process.package_check import try_packages
 from fluffle.site.training_process.patient_counts import count_patients
 from fluffle.site.training_process.patient_rows import read_patients
-from fluffle.site.training_process.protocol import ChildRequest, Failure, Reply, TaskSource
+from fluffle.site.training_process.protocol import ChildRequest, Failure, TaskSource, Value
 from fluffle.site.training_process.raw_columns import read_columns
 from fluffle.site.training_process.row_hashes import marks_of
 from fluffle.site.training_process.scratch_folder import Scratch
@@ -73,7 +73,9 @@ class RequestHandler:
         #: By the task's method. Counting many groups takes long.
         self._patients: dict[str, int | None] = {}
 
-    def ask(self, request: ChildRequest[Reply], check: object = None) -> Reply | Failure:
+    def ask[Reply: Value](
+        self, request: ChildRequest[Reply], check: object = None
+    ) -> Reply | Failure:
         """As ``Child.ask``, but nothing can interrupt it."""
         try:
             if isinstance(sent := getattr(request, "plan", None), protocol.SitePlan):

@@ -30,9 +30,9 @@ from fluffle.site.training_process.protocol import (
     RawColumns,
     ReadColumns,
     ReadPatients,
-    Reply,
     SitePlan,
     TaskSource,
+    Value,
 )
 from fluffle.site.training_process.sandbox import HIDDEN_LIBRARIES
 from fluffle.worker.tasks.task_hash_check import OtherTask
@@ -49,7 +49,7 @@ _IN_SANDBOX = (
 class Ask(Protocol):
     """A function that returns the child's reply."""
 
-    def __call__(self, request: ChildRequest[Reply]) -> Reply:
+    def __call__[Reply: Value](self, request: ChildRequest[Reply]) -> Reply:
         """Raises: TaskFailed if there is no result; Interrupted."""
         ...
 
@@ -115,7 +115,7 @@ class TaskProxy:
             self._supervisor.on_open(plan, self._ask)
         self._opened = plan
 
-    def ask(self, plan: Plan, request: ChildRequest[Reply]) -> Reply:
+    def ask[Reply: Value](self, plan: Plan, request: ChildRequest[Reply]) -> Reply:
         """Returns the reply of a child that has read the plan's data."""
         try:
             self.open(plan)
@@ -196,7 +196,7 @@ class TaskProxy:
             )
         return tuple(name for name in models if name not in unknown)
 
-    def _ask(self, request: ChildRequest[Reply]) -> Reply:
+    def _ask[Reply: Value](self, request: ChildRequest[Reply]) -> Reply:
         assert self._child is not None, "every request follows _load"
         limit_s = self._policy().code.time_limit_s or math.inf
         deadline = time.monotonic() + limit_s

@@ -1,4 +1,4 @@
-// Gives a CPU build of PyTorch the device "cuda" or "mps". See standin/__init__.py.
+// Gives PyTorch the device "cuda" or "mps". See standin/__init__.py.
 //
 // A tensor on the GPU has the GPU's device and dispatch keys, and lies in ordinary memory. For one
 // operation its labels are changed to "cpu", the CPU's kernel runs, and the labels are changed back.
@@ -199,16 +199,23 @@ struct MpsHooks : Hooks<at::MPSHooksInterface> {
   bool hasMPS() const override { return true; }
   bool isOnMacOSorNewer(unsigned, unsigned) const override { return true; }
 };
+
+template <class Replacement>
+void replace_cuda_hooks() {
+  auto make = [](auto) { return std::make_unique<Replacement>(); };
+  at::CUDAHooksRegistry()->Register("CUDAHooks", make, c10::REGISTRY_PREFERRED);
+}
 }  // namespace
 
 // Call this before PyTorch is imported, because PyTorch asks only once for its hooks.
 extern "C" void standin_start(int is_mps) {
   if (is_mps) {
     kind = DeviceType::MPS;
+    replace_cuda_hooks<at::CUDAHooksInterface>();  // PyTorch refuses to have both
     at::MPSHooksRegistry()->Register("MPSHooks", [] { return std::make_unique<MpsHooks>(); });
     c10::impl::DeviceGuardImplRegistrar(kind, new Guard<DeviceType::MPS>);
   } else {
-    at::CUDAHooksRegistry()->Register("CUDAHooks", [](auto) { return std::make_unique<CudaHooks>(); });
+    replace_cuda_hooks<CudaHooks>();
     c10::impl::DeviceGuardImplRegistrar(kind, new Guard<DeviceType::CUDA>);
   }
   auto key = is_mps ? c10::DispatchKey::MPS : c10::DispatchKey::CUDA;
@@ -220,7 +227,8 @@ extern "C" void standin_start(int is_mps) {
   for (const auto& name : dispatcher.getAllOpNames()) {
     if (!name.name.starts_with("aten::")) continue;
     auto op = *dispatcher.findOp(name);
-    bool has_own = op.hasKernelForDispatchKey(c10::DispatchKey::CPU) || name.name == "aten::copy_" ||
+    bool has_own = op.hasKernelForDispatchKey(c10::DispatchKey::CPU) || op.hasKernelForDispatchKey(key) ||
+                   name.name == "aten::copy_" ||
                    name.name.starts_with("aten::convolution") ||
                    (!is_mps && name.name.starts_with("aten::_foreach_"));
     if (has_own && !op.hasKernelForDispatchKey(c10::DispatchKey::CompositeImplicitAutograd))

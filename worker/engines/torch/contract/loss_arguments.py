@@ -48,7 +48,11 @@ def problem_of(function: Any, plain: LossInputs, fitted: LossInputs) -> str | No
         now, before = value(outputs, y), value(outputs, column)
         if differ(now, before) and differ(before, value(outputs, column.roll(1, 0))):
             has_pairs = differ(now, value(outputs, y.roll(1, 0)))
-            alone = sum(map(value, outputs.split(1), column.split(1))) if has_pairs else before
+            alone = (
+                sum(map(value, outputs.split(1), column.split(1), strict=False))
+                if has_pairs
+                else before
+            )
             if not (differ(before, alone) and differ(before, alone / 3)):
                 return "compares each example with all others"
     return None

@@ -124,7 +124,7 @@ def _needs_embeddings(model: Any) -> bool:
         return False
     try:
         stored = type(config).from_pretrained(config.name_or_path, local_files_only=True)
-    except (OSError, ValueError):  # the base's files are not on this machine
+    except OSError, ValueError:  # the base's files are not on this machine
         return False
     now, before = (getattr(one.get_text_config(), "vocab_size", None) for one in (config, stored))
     if now == before:

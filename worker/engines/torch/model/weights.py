@@ -236,7 +236,7 @@ class ModuleWeights:
     def read(self) -> Tensors:
         """Returns the whole model as it is now."""
         changing = self._changing()
-        arrays = map(as_tensor, changing, arrays_of([*changing.values()]))
+        arrays = map(as_tensor, changing, arrays_of([*changing.values()]), strict=True)
         whole = self._constant | dict(zip(changing, arrays, strict=True))
         return {name: whole[name] for name in self._places}
 

@@ -129,7 +129,7 @@ class MetricMeter:
 def _number(name: str, value: SupportsFloat) -> float:
     try:
         return float(value)
-    except (TypeError, ValueError, RuntimeError):
+    except TypeError, ValueError, RuntimeError:
         raise UserError(
             f"the metric {name} must return one number: its mean over the batch. If it is no such "
             "mean, wrap it in an object with update() and compute()."

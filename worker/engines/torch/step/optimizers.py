@@ -56,8 +56,6 @@ class TorchOptimizer:
         self._clips = _clips_in(options)
         self._keeps = table.optimizer_state == "keep"
         self._scales_loss = scales_loss
-        if scales_loss:
-            _check_scaling(self._parameters[0].device)
         is_plain = table.optimizer.lower() == "sgd" and not (table.momentum or options)
         #: None for plain SGD. ``torch.optim`` takes seconds to import its compiler, and longer for
         #: a step than a small model needs.
@@ -170,15 +168,6 @@ class TorchOptimizer:
         self._scaler.update()
         if self._scaler.get_scale() < self._min_scale:
             raise GradientOverflow("a gradient overflows in float16")
-
-
-def _check_scaling(device: torch.device) -> None:
-    """Raises: UserError if PyTorch's ``GradScaler`` does not work on this device."""
-    if device.type == "mps" and torch.__version__ < (2, 8):
-        raise UserError(
-            "on Apple's MPS, mixed_precision = 'float16' needs PyTorch 2.8, but this is "
-            f"{torch.__version__}. Upgrade PyTorch, or remove mixed_precision."
-        )
 
 
 def _clips_in(options: dict[str, Any]) -> dict[str, float]:

@@ -1,4 +1,4 @@
-"""Gives PyTorch's build for CPUs a GPU, CUDA or MPS, and counts what PyTorch asks of this GPU.
+"""Gives PyTorch a GPU, CUDA or MPS, and counts what PyTorch asks of this GPU.
 
 Tensors really have the GPU's device, so PyTorch's own code for GPUs runs: ``Module.to``,
 autocast, ``GradScaler``, the foreach optimizers, the autograd thread and the errors of ``numpy()``.

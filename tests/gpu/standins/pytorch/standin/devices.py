@@ -43,7 +43,7 @@ def _as_cuda(torch: ModuleType, generator: Any) -> None:
 
 def _as_mps(torch: ModuleType, generator: Any) -> None:
     torch._C._has_mps = True
-    torch._C._mps_is_available = torch.backends.mps.is_available = lambda: True
+    torch._C._mps_is_available = torch.backends.mps.is_available = cache(lambda: True)
     torch.backends.mps.is_macos_or_newer = lambda major, minor: True
     torch._C._mps_get_default_generator = lambda: generator
 

@@ -33,8 +33,10 @@ class _Loader(SourceFileLoader):
         self.kind = kind
 
     def exec_module(self, torch: ModuleType) -> None:
-        dependencies = Path(self.path).parent / "lib/libtorch_global_deps.so"
-        ctypes.CDLL(str(dependencies), ctypes.RTLD_GLOBAL)
+        libraries = Path(self.path).parent / "lib"
+        ctypes.CDLL(str(libraries / "libtorch_global_deps.so"), ctypes.RTLD_GLOBAL)
+        # The last kernels and hooks count, so those of a build for CUDA must come first.
+        ctypes.CDLL(str(libraries / "libtorch.so"))
         library().standin_start(self.kind == "mps")
         warnings.filterwarnings("ignore", "(?s).*Overriding a previously registered kernel")
         super().exec_module(torch)
