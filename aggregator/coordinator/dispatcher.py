@@ -15,7 +15,6 @@ from __future__ import annotations
 from collections import Counter, deque
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
-from itertools import count
 from math import inf
 from typing import NamedTuple
 
@@ -105,7 +104,7 @@ class Dispatcher:
         self._records: dict[str, TurnRecord] = {}
         self._unsent: dict[str, _Unsent] = {}
         self._suspects: dict[str, _Suspect] = {}
-        self._places = count()
+        self._last_place = -1
         #: The queue is in order, so the turns up to this place have left it.
         self._taken = -1
         self._has_slots_since = -inf
@@ -387,7 +386,7 @@ class Dispatcher:
         if self.look_at == inf:
             return issued
         for turn in issued:
-            self._records[turn.assignment_id] = TurnRecord(now, next(self._places))
+            self._records[turn.assignment_id] = TurnRecord(now, self._next_place())
             self._unsent.pop(turn.assignment_id, None)
             suspect = self._suspects.get(turn.client)
             if suspect and suspect.count >= MAX_CRASHES and now >= suspect.pardon_at:
@@ -438,11 +437,15 @@ class Dispatcher:
 
     def _record_of(self, turn: Assignment, now: float) -> TurnRecord:
         if turn.assignment_id not in self._records:
-            self._records[turn.assignment_id] = TurnRecord(now, next(self._places))
+            self._records[turn.assignment_id] = TurnRecord(now, self._next_place())
         return self._records[turn.assignment_id]
 
+    def _next_place(self) -> int:
+        self._last_place += 1
+        return self._last_place
+
     def _note_queued(self, record: TurnRecord, now: float) -> None:
-        record.sent_at, record.place = now, next(self._places)
+        record.sent_at, record.place = now, self._next_place()
         record.is_unseen, record.is_requeued, record.is_abandoned = True, True, False
 
     def _note_taken(self, name: str, record: TurnRecord) -> None:

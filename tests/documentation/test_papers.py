@@ -84,7 +84,7 @@ def test_the_lists_for_pytorch_differ_only_in_its_build_and_have_the_tested_vers
     assert set(pins("torch-base")) < set(pins("torch"))
     left_out = dict(set(pins("torch")) - set(pins("torch-base")))
     assert all(re.match("torch|triton|nvidia-|cuda-", name) for name in left_out)
-    for file in ("Makefile", "docs/sites.md"):
+    for file in ("requirements/extras.txt", "docs/sites.md"):
         assert f"torch=={left_out['torch']}" in (ROOT / file).read_text()
 
 

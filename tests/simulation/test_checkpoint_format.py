@@ -40,7 +40,7 @@ def test_arrays_keep_their_order_in_memory_and_stay_shared() -> None:
     assert twice is found[0]
     for old, new in zip(arrays, found, strict=True):
         np.testing.assert_array_equal(old, new, strict=True)
-        assert (np.isfortran(old), old.flags.writeable) == (np.isfortran(new), new.flags.writeable)
+        assert (old.flags.fnc, old.flags.writeable) == (new.flags.fnc, new.flags.writeable)
 
 
 @pytest.mark.parametrize("value", [print, object(), np.array([None])])

@@ -53,8 +53,8 @@ NOT_SAVED = {
     # A simulation has no workers.
     "Workers": "_workers _return_until _train_s _transfers_s",
     "Dispatcher": """adds_noise finished look_at queue _experiment _is_cohort _may_speculate
-        _may_drop_out _hangs _durations _records _unsent _suspects _places _taken _has_slots_since
-        _resumes_at _starving _earlier""",
+        _may_drop_out _hangs _durations _records _unsent _suspects _last_place _taken
+        _has_slots_since _resumes_at _starving _earlier""",
     "WorkerFailures": "_errors _failed_on",
     "VersionMaker": "_liveness",
     "FailureHandler": "_liveness _site_means",

@@ -165,8 +165,7 @@ class ImageDecoder:
             if self.max_value is not None:
                 factor = _WHITE_OF_16_BITS / self.max_value
                 image = image.point(lambda value: min(255, round(value * factor)))
-        is_transparent = "transparency" in image.info or bool({"A", "a"} & {*image.getbands()})
-        if self.background is None or not is_transparent:
+        if self.background is None or not image.has_transparency_data:
             return image
         image = image.convert("RGBA")
         if self.background != "auto":

@@ -96,7 +96,7 @@ class _Writer:
         named: Tensors,
     ) -> None:
         self._archive = archive
-        self._names = {id(array): name for name, array in named.items() if not np.isfortran(array)}
+        self._names = {id(array): name for name, array in named.items() if not array.flags.fnc}
         self._records = {kind: (name, names_of(kind)) for name, kind in records.items()}
         self._constants = constants
         #: The encoded arrays and records. An entry refers only to earlier entries.
@@ -145,7 +145,7 @@ class _Writer:
         if dtype not in DTYPES:
             raise NotPlain(f"it cannot store an array of {dtype}")
         # NumPy adds up values in the order of memory, so this order can change how a sum rounds.
-        by_columns = np.isfortran(array)
+        by_columns = array.flags.fnc
         with self._archive.open(f"arrays/{len(self.shared)}", "w", force_zip64=True) as entry:
             entry.write(raw_bytes(array.T if by_columns else array))
         release_pages([array])

@@ -72,7 +72,7 @@ def test_the_latest_weeks_are_held_out(form: str) -> None:
     assert sorted(data.split(0.25)[1].x[:, 0]) == table.a[150:].tolist()
 
 
-@pytest.mark.parametrize(("form", "said"), [("%Y-W%V", "ISO year"), ("%G-W%-V", "bad directive")])
+@pytest.mark.parametrize(("form", "said"), [("%Y-W%V", "ISO year"), ("%G-W%Q", "bad directive")])
 def test_no_cell_is_blamed_for_a_wrong_format(form: str, said: str) -> None:
     with pytest.raises(fl.UserError, match=f"strptime refuses.*{said}"):
         fl.ClientData(np.ones(2), np.ones(2)).split(0.5, times=["2022-W07"] * 2, time_format=form)
