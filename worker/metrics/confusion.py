@@ -31,7 +31,7 @@ class ConfusionCounter(ScoreCollector):
         elif are_logits is None:
             raise UserError(NO_THRESHOLD)
         else:
-            predicted = scores.ravel() > (0.0 if are_logits else 0.5)
+            predicted = (scores.ravel() > (0.0 if are_logits else 0.5)).astype(np.intp)
         if self.counts is None:
             self.counts = np.zeros((classes, classes), np.int64)
         np.add.at(self.counts, (truth.ravel().astype(np.int64), predicted.astype(np.int64)), 1)

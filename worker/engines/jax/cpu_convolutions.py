@@ -217,7 +217,7 @@ def _into_tiles(place: Any, values: Any, window: Sequence[int], shape: Sequence[
     """Put each value at its place in its window. The windows do not overlap."""
     inside = [2 * axis + 1 for axis in range(len(window))]
     numbers = np.arange(math.prod(window), dtype=np.int32)
-    numbers = np.expand_dims(numbers.reshape(window), [axis - 1 for axis in inside])
+    numbers = np.expand_dims(numbers.reshape(window), tuple(axis - 1 for axis in inside))
     place, values = (jnp.expand_dims(a, inside) for a in (place, values))
     found = jnp.where(numbers == place, values, 0)
     sizes = [n * size for n, size in zip(place.shape[::2], window, strict=True)]

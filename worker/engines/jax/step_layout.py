@@ -13,7 +13,7 @@ examples.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -138,7 +138,7 @@ def epoch_orders(
     """
     epoch = np.arange(epochs, dtype=np.uint64)[:, None] << np.uint64(32)
     numbers = epoch + np.arange(1, sizes.max() + 1, dtype=np.uint64)
-    keys = seeds[:, None, None] + numbers * np.uint64(0x9E3779B97F4A7C15)
+    keys: NDArray[Any] = seeds[:, None, None] + numbers * np.uint64(0x9E3779B97F4A7C15)
     keys = (keys ^ (keys >> np.uint64(30))) * np.uint64(0xBF58476D1CE4E5B9)
     keys = (keys ^ (keys >> np.uint64(27))) * np.uint64(0x94D049BB133111EB)
     keys ^= keys >> np.uint64(31)

@@ -94,7 +94,7 @@ class Patients:
     @property
     def first_rows(self) -> Indices:
         """One row of each patient."""
-        return self.rows[self._starts]
+        return np.asarray(self.rows[self._starts])
 
     def at(self, places: NDArray[np.intp] | list[int]) -> Patients:
         """Returns these patients, in this order."""
