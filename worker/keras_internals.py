@@ -102,7 +102,7 @@ def wrapper_maker(metric: keras.metrics.MeanMetricWrapper) -> Callable[[], keras
 
 def mask_of(outputs: Tensor) -> Tensor | None:
     """Returns which steps of a layer's outputs are no padding; None if they have no mask."""
-    from keras.src.backend import get_keras_mask
+    from keras.src.backend.common.masking import get_keras_mask
 
     return get_keras_mask(outputs)
 
@@ -134,6 +134,13 @@ def as_loss(named: LossOrMetric) -> Any:
 
     loss = keras.losses.get(named)
     return loss if isinstance(loss, keras.Loss) else LossFunctionWrapper(loss)
+
+
+def loss_argument(loss: LossOrMetric, name: str) -> Any:
+    """Returns a loss's argument, such as ``from_logits``; None if it has none. Since Keras 3.16,
+    not every loss has its arguments as attributes.
+    """
+    return getattr(loss, name, getattr(loss, "_fn_kwargs", {}).get(name))
 
 
 def keras_seed() -> int | None:

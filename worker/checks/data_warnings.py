@@ -18,7 +18,7 @@ from fluffle.worker.data.alignment import description_of
 from fluffle.worker.data.column_warnings import is_code_of, missing_value_codes, numbers_rows
 from fluffle.worker.data.nested_arrays import are_continuous, is_structured, labels_of
 from fluffle.worker.data.precision import EXACT_IN_FLOAT32
-from fluffle.worker.keras_internals import function_of, metrics_of_output
+from fluffle.worker.keras_internals import function_of, loss_argument, metrics_of_output
 from fluffle.worker.tasks.keras.clone import fixed_batch_size
 from fluffle.worker.tasks.keras.losses import loss_of
 from fluffle.worker.tasks.keras.outputs import Output, first_batch, outputs_with_targets
@@ -192,7 +192,7 @@ def _inspect_metrics(model: keras.Model, output: Output) -> None:
     """
     y, shape, loss = output.y, output.shape, output.loss
     is_one = shape[-1] == 1
-    is_of_logits = is_one and getattr(loss, "from_logits", False)
+    is_of_logits = is_one and loss_argument(loss, "from_logits")
     has_numbers = y.ndim < len(shape) or y.shape[-1] == 1
     wrong = {"accuracy": "takes outputs that are classes"}
     if is_one:
@@ -249,7 +249,7 @@ def _inspect_probabilities(task: Task, model: keras.Model, output: Output) -> No
     """Warn if a cross-entropy gets logits for probabilities, or probabilities for logits."""
     import keras
 
-    takes_logits = getattr(output.loss, "from_logits", False)
+    takes_logits = loss_argument(output.loss, "from_logits")
     given = getattr(output.layer, "activation", None)
     name = getattr(given, "__name__", "")
     if given is not None and given is getattr(keras.activations, name, None):

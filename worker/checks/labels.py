@@ -17,6 +17,7 @@ from fluffle.schemas import UserError
 from fluffle.worker.checks.missing_values import describe_example, pieces
 from fluffle.worker.data.data_frames import column_names, columns_of_words
 from fluffle.worker.data.nested_arrays import Examples, check_sized, named_leaves
+from fluffle.worker.keras_internals import loss_argument
 from fluffle.worker.tasks.keras.losses import loss_of
 from fluffle.worker.tasks.keras.outputs import (
     Output,
@@ -142,7 +143,7 @@ def _check_output(task: Task, part: str, output: Output) -> None:
                 f"{part}(): y has class numbers, but the loss takes one-hot labels. Set loss = "
                 '"sparse_categorical_crossentropy".'
             )
-    elif kind == "sparse_categorical_crossentropy" and getattr(loss, "ignore_class", None) is None:
+    elif kind == "sparse_categorical_crossentropy" and loss_argument(loss, "ignore_class") is None:
         if y.ndim == len(shape) and y.shape[-1] == classes > 1:
             raise UserError(
                 f"{part}(): y is one-hot, but the loss takes class numbers. Set loss = "

@@ -13,7 +13,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from functools import partial
 from types import CellType, FunctionType, MethodType, SimpleNamespace
-from typing import Any
+from typing import Any, cast
 
 from fluffle.plugins.captured_globals import is_users
 from fluffle.plugins.function_uses import uses_in
@@ -61,40 +61,30 @@ def redirected[T](value: T, twins: Twins, kept: Twins | None = None) -> T:
 
     kept: objects that are not searched, by their ids.
     """
-    found, leading = _search(value, twins, kept or {})
-    if id(value) not in leading:
-        return value
-    memo = {key: one for key, one in found.items() if key not in leading} | {**twins}
-    changing = [found[key] for key in leading - twins.keys()]
-    functions = [one for one in changing if isinstance(one, FunctionType)]
-    # Functions may refer to each other, so all exist before the first one gets its variables.
-    memo |= {id(function): _unfilled(function, leading) for function in functions}
-    # Keras would copy a loss by saving it.
-    saved = [one for one in changing if hasattr(type(one), "get_config")]
-    memo |= {id(one): object.__new__(type(one)) for one in saved}
-    for one in changing:
-        if isinstance(one, MethodType):  # ``deepcopy`` would keep its function
-            owner = copy.deepcopy(one.__self__, memo)
-            memo[id(one)] = MethodType(copy.deepcopy(one.__func__, memo), owner)
-    for one in saved:
-        vars(memo[id(one)]).update(copy.deepcopy(vars(one), memo))
-    for function in functions:
-        twin = memo[id(function)]
-        for key, part in parts_of(function).items():
-            if id(part) not in leading:
-                continue
-            new = copy.deepcopy(part, memo)
-            if isinstance(key, str):
-                twin.__globals__[key] = new
-            elif isinstance(key, int):
-                setattr(twin, ("__defaults__", "__kwdefaults__")[key], new)
-            else:
-                twin.__closure__[twin.__code__.co_freevars.index(key[1])].cell_contents = new
-    return copy.deepcopy(value, memo)
+    leading = _leading(value, twins, kept or {})
+    made = {**twins}
+
+    def twin_of(one: Any) -> Any:
+        if id(one) not in leading or id(one) in made:
+            return made.get(id(one), one)
+        parts = {key: part for key, part in parts_of(one).items() if id(part) in leading}
+        if isinstance(one, MethodType | partial | tuple):
+            twin = _rebuilt(one, {key: twin_of(part) for key, part in parts.items()})
+            return made.setdefault(id(one), twin)
+        # Its parts may lead back to it, so it exists before they do.
+        twin = made[id(one)] = _unfilled(one, leading)
+        for key, part in parts.items():
+            _put(twin, key, twin_of(part))
+        if isinstance(twin, dict) and any(id(key) in twins for key in twin):
+            for key in [*twin]:  # all, so that the order stays
+                twin[twins.get(id(key), key)] = twin.pop(key)
+        return twin
+
+    return cast("T", twin_of(value))
 
 
-def _search(value: Any, twins: Twins, kept: Twins) -> tuple[dict[int, Any], set[int]]:
-    """Returns all that the value holds by id, and the ids of what leads to an original."""
+def _leading(value: Any, twins: Twins, kept: Twins) -> set[int]:
+    """Returns the ids of all that the value holds, and that leads to an original."""
     found = {id(value): value}
     holders = defaultdict(list)
     waiting = [value]
@@ -107,10 +97,47 @@ def _search(value: Any, twins: Twins, kept: Twins) -> tuple[dict[int, Any], set[
     leading = [*found.keys() & twins.keys()]
     for key in leading:  # it grows, too
         leading += holders.pop(key, ())
-    return found, {*leading}
+    return {*leading}
 
 
-def _unfilled(function: FunctionType, leading: set[int]) -> FunctionType:
+def _rebuilt(one: Any, new: Mapping[int, Any]) -> Any:
+    """Returns a copy of what cannot be changed, with these new parts."""
+    if isinstance(one, MethodType):
+        return MethodType(new.get(0, one.__func__), new.get(1, one.__self__))
+    if isinstance(one, partial):
+        twin = type(one)(new.get(0, one.func), *new.get(1, one.args), **new.get(2, one.keywords))
+        vars(twin).update(vars(one))
+        return twin
+    return getattr(one, "_make", type(one))(new.get(place, part) for place, part in enumerate(one))
+
+
+def _put(twin: Any, key: Any, part: Any) -> None:
+    """Replace a part, whose key is that of ``parts_of``."""
+    if isinstance(twin, dict | list):
+        twin[key] = part
+    elif not isinstance(twin, FunctionType):
+        vars(twin)[key] = part
+    elif isinstance(key, str):
+        twin.__globals__[key] = part
+    elif isinstance(key, int):
+        setattr(twin, ("__defaults__", "__kwdefaults__")[key], part)
+    else:
+        assert twin.__closure__ is not None
+        twin.__closure__[twin.__code__.co_freevars.index(key[1])].cell_contents = part
+
+
+def _unfilled(one: Any, leading: set[int]) -> Any:
+    """Returns a copy whose parts can be replaced without a change to the original."""
+    if isinstance(one, FunctionType):
+        return _unfilled_function(one, leading)
+    if not hasattr(type(one), "get_config"):
+        return copy.copy(one)
+    twin = object.__new__(type(one))  # Keras would copy a loss by saving it
+    vars(twin).update(vars(one))
+    return twin
+
+
+def _unfilled_function(function: FunctionType, leading: set[int]) -> FunctionType:
     """Returns a copy that shares all variables but those that must change."""
     changing = [key for key, part in parts_of(function).items() if id(part) in leading]
     cells = zip(function.__code__.co_freevars, function.__closure__ or (), strict=True)

@@ -5,8 +5,6 @@ from __future__ import annotations
 import json
 import os
 import random
-import select
-import signal
 import socket
 import subprocess
 import sys
@@ -15,10 +13,12 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
+import psutil
 import pytest
 
 from fluffle.base.sizes import MIB
 from fluffle.worker.engines.gpu_budget import extra_gpu_bytes
+from tests.integration.processes import wait_until
 from tests.worker.engines.toy_driver import with_driver
 
 pytestmark = [
@@ -63,7 +63,7 @@ class Process:
             socket.send_fds(server, [b"."], [theirs.fileno()])
         self._answers = self._socket.makefile()
         self.ask(f"os.environ.update(XDG_STATE_HOME={str(state)!r})")
-        self._handle = os.pidfd_open(self.ask("os.getpid()"))
+        self._handle = psutil.Process(self.ask("os.getpid()"))
 
     def send(self, expression: str) -> None:
         self._socket.sendall(f"{expression}\n".encode())
@@ -75,12 +75,17 @@ class Process:
         self.send(expression)
         return self.answer()
 
+    def _has_ended(self) -> bool:
+        try:
+            return self._handle.status() == psutil.STATUS_ZOMBIE and self._handle.num_threads() == 1
+        except psutil.NoSuchProcess:
+            return True
+
     def kill(self) -> None:
         """Returns when the process has ended."""
         if not self._answers.closed:
-            signal.pidfd_send_signal(self._handle, signal.SIGKILL)
-            select.select([self._handle], [], [])
-            os.close(self._handle)
+            self._handle.kill()
+            wait_until(self._has_ended)
             self._answers.close()
             self._socket.close()
 

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from fluffle.worker.data.nested_arrays import is_structured
+from fluffle.worker.keras_internals import loss_argument
 from fluffle.worker.tasks.task import StreamedTask, Task, examples_of
 from fluffle.worker.type_aliases import LossOrMetric
 
@@ -21,7 +22,7 @@ if TYPE_CHECKING:
 
 def default_accuracy(loss: LossOrMetric, model: keras.Model) -> LossOrMetric:
     """Returns the accuracy for a task that names no metrics."""
-    if getattr(loss, "from_logits", False) and _outputs(model) == 1:
+    if loss_argument(loss, "from_logits") and _outputs(model) == 1:
         return binary_accuracy(loss, "accuracy")
     return "accuracy"
 
@@ -30,7 +31,7 @@ def binary_accuracy(loss: LossOrMetric, name: str) -> LossOrMetric:
     """Returns a metric with the share of the yes-or-no labels that are right."""
     import keras
 
-    threshold = 0.0 if getattr(loss, "from_logits", False) else 0.5
+    threshold = 0.0 if loss_argument(loss, "from_logits") else 0.5
     return keras.metrics.BinaryAccuracy(threshold=threshold, name=name)
 
 

@@ -14,7 +14,7 @@ from fluffle.base.errors import closest_name
 from fluffle.plugins.keras_2 import refuse_keras_2
 from fluffle.schemas import UserError
 from fluffle.schemas.metrics.criterion import NAMED
-from fluffle.worker.keras_internals import compiled_with, wrapper_maker
+from fluffle.worker.keras_internals import compiled_with, loss_argument, wrapper_maker
 from fluffle.worker.metrics.kinds import by_name, is_over_all
 from fluffle.worker.metrics.other_names import advice_for_metric
 from fluffle.worker.tasks.error_text import quoted
@@ -126,7 +126,7 @@ def keras_reported_metrics(task: Task, model: keras.Model) -> tuple[str, ...]:
     logits nor the numbers of classes.
     """
     loss = loss_of(task, model)
-    if getattr(loss, "from_logits", False) or "sparse" in _kind(loss):
+    if loss_argument(loss, "from_logits") or "sparse" in _kind(loss):
         return ()
     return () if not is_crossentropy(loss) and has_class_numbers(task, model) else _OF_KERAS
 

@@ -17,7 +17,7 @@ from fluffle.schemas import UserError
 from fluffle.worker.checks.batch_means import examples_to_try, warn_about_batch_means
 from fluffle.worker.checks.logger import log
 from fluffle.worker.data.nested_arrays import count_examples, is_structured, map_structure
-from fluffle.worker.keras_internals import mask_of
+from fluffle.worker.keras_internals import loss_argument, mask_of
 from fluffle.worker.metrics.accumulator import NUMPY, MetricAccumulator, naming_examples
 from fluffle.worker.metrics.predictions import (
     Array,
@@ -136,7 +136,7 @@ def _array(tensor: Tensor) -> Array:
 
 def _are_logits(model: keras.Model, loss: LossOrMetric) -> bool | None:
     """Returns None if neither the loss nor the last layer shows what the outputs are."""
-    if getattr(loss, "from_logits", False):
+    if loss_argument(loss, "from_logits"):
         return True
     activation = getattr(last_layer(model), "activation", None)
     return False if is_crossentropy(loss) or activation is keras.activations.sigmoid else None
