@@ -34,7 +34,16 @@ from fluffle.worker.services.standby import machine_folder
 
 _log = logging.getLogger(__name__)
 
-_SHELL = 'last=$(tail -n 1); [ -z "$0" ] || rm -f "$0"; [ -z "$last" ] || exec "$@" "$last"'
+#: In a container that ends, the shell may outlive the worker for a moment. It must not take the
+#: file then, because it has no time left to report.
+_SHELL = """
+last=$(tail -n 1)
+if [ -n "$0" ]; then
+    [ -z "$last" ] || sleep 1
+    rm "$0" 2> /dev/null || exit
+fi
+[ -z "$last" ] || exec "$@" "$last"
+"""
 
 
 class CrashReporter:
