@@ -26,6 +26,7 @@ from flwr.serverapp import strategy as strategies
 
 import fluffle as fl
 from fluffle.flower import releases  # noqa: F401 lets Flower make messages outside its runtime
+from fluffle.flower.internals import set_message_id
 from tests.flower.commands import flower
 
 pytestmark = pytest.mark.extras
@@ -95,6 +96,15 @@ class DirectGrid:
         # Flower's older server calls this from several threads, and drops a client that raises.
         with self.lock:
             return [self.app(one, self.contexts[one.metadata.dst_node_id]) for one in copies]
+
+    def push_messages(self, messages: list[Any]) -> list[str]:
+        for number, message in enumerate(messages):
+            set_message_id(message.metadata, str(number))
+        self.replies = self.send_and_receive(messages)
+        return [message.metadata.message_id for message in messages]
+
+    def pull_messages(self, ids: Any) -> list[Any]:
+        return self.replies
 
 
 @pytest.fixture(scope="module")

@@ -17,7 +17,7 @@ from tests.docs import ROOT
 pytestmark = [pytest.mark.nightly, pytest.mark.network, pytest.mark.timeout(1200)]
 
 
-@pytest.mark.parametrize("flower", ["flwr==1.24.0", "flwr<1.43"])
+@pytest.mark.parametrize("flower", ["flwr==1.24.0", "flwr<1.48"])
 def test_apps_run_with_this_release(tmp_path: Path, flower: str) -> None:
     python = tmp_path / "venv" / "bin" / "python"
     subprocess.run([sys.executable, "-m", "venv", tmp_path / "venv"], check=True)

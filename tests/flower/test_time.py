@@ -124,6 +124,34 @@ def test_a_round_without_any_reply_keeps_the_model(folder: Path) -> None:
     assert run.verify()
 
 
+STOPS = """
+@server.main()
+def main(grid, context):
+    strategy = FedAvg(fraction_evaluate=0.0)
+    strategy.start(grid, ArrayRecord([np.zeros(1)]), 5, should_stop=lambda number, _: number == 2)
+"""
+
+
+def test_an_app_stops_early_unless_its_strategy_is_replaced(folder: Path) -> None:
+    pytest.importorskip("flwr", minversion="1.47")
+    assert flower(write_one_number(folder, STOPS))[1]["versions"] == 2
+    with pytest.raises(UserError, match="would not call should_stop"):
+        flower(folder, *keys("aggregation.strategy=fedbuff"))
+
+
+def test_an_app_pulls_replies_by_either_name_or_all(folder: Path) -> None:
+    own = """
+@server.main()
+def main(grid, context):
+    content = RecordDict({"arrays": ArrayRecord([np.zeros(1)]), "config": ConfigRecord()})
+    ids = grid.push_messages([Message(content, 2, "train") for _ in range(4)])
+    time.sleep(20_000)
+    ways = [{"message_ids": ids[:1]}, {"reply_to_message_ids": ids[1:2]}, {"message_ids": []}, {}]
+    assert [len(grid.pull_messages(**way)) for way in ways] == [1, 1, 0, 2]
+"""
+    assert flower(write_one_number(folder, own), *AN_HOUR)[1]["status"] == "finished"
+
+
 def test_an_apps_own_loop_sleeps_and_reads_the_time_virtually(folder: Path) -> None:
     own = """
 from time import sleep

@@ -61,26 +61,25 @@ def redirected[T](value: T, twins: Twins, kept: Twins | None = None) -> T:
 
     kept: objects that are not searched, by their ids.
     """
-    leading = _leading(value, twins, kept or {})
-    made = {**twins}
+    return cast("T", _twin_of(value, _leading(value, twins, kept or {}), {**twins}))
 
-    def twin_of(one: Any) -> Any:
-        if id(one) not in leading or id(one) in made:
-            return made.get(id(one), one)
-        parts = {key: part for key, part in parts_of(one).items() if id(part) in leading}
-        if isinstance(one, MethodType | partial | tuple):
-            twin = _rebuilt(one, {key: twin_of(part) for key, part in parts.items()})
-            return made.setdefault(id(one), twin)
-        # Its parts may lead back to it, so it exists before they do.
-        twin = made[id(one)] = _unfilled(one, leading)
-        for key, part in parts.items():
-            _put(twin, key, twin_of(part))
-        if isinstance(twin, dict) and any(id(key) in twins for key in twin):
-            for key in [*twin]:  # all, so that the order stays
-                twin[twins.get(id(key), key)] = twin.pop(key)
-        return twin
 
-    return cast("T", twin_of(value))
+def _twin_of(one: Any, leading: set[int], made: dict[int, Any]) -> Any:
+    """made: the twins so far, by their originals' ids."""
+    if id(one) not in leading or id(one) in made:
+        return made.get(id(one), one)
+    parts = {key: part for key, part in parts_of(one).items() if id(part) in leading}
+    if isinstance(one, MethodType | partial | tuple):
+        twin = _rebuilt(one, {key: _twin_of(part, leading, made) for key, part in parts.items()})
+        return made.setdefault(id(one), twin)
+    # Its parts may lead back to it, so it exists before they do.
+    twin = made[id(one)] = _unfilled(one, leading)
+    for key, part in parts.items():
+        _put(twin, key, _twin_of(part, leading, made))
+    if isinstance(twin, dict) and any(id(key) in made for key in twin):
+        for key in [*twin]:  # all, so that the order stays
+            twin[made.get(id(key), key)] = twin.pop(key)
+    return twin
 
 
 def _leading(value: Any, twins: Twins, kept: Twins) -> set[int]:

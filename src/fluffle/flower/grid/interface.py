@@ -22,10 +22,12 @@ from fluffle.schemas import Experiment, UserError
 
 _log = logging.getLogger(__name__)
 
+#: Flower 1.47 no longer has a name for this code.
+_MESSAGE_UNAVAILABLE = 3
 #: The error that Flower gives a ServerApp for each reason of a missing reply.
 _ERRORS = {
     "lost": (ErrorCode.NODE_UNAVAILABLE, "the node has dropped out"),
-    "expired": (ErrorCode.MESSAGE_UNAVAILABLE, "the message's time to live is over"),
+    "expired": (_MESSAGE_UNAVAILABLE, "the message's time to live is over"),
 }
 #: A ServerApp that has waited so often without any message on its way waits for ever.
 _MAX_WAITS = 10_000
@@ -133,11 +135,19 @@ class FluffleGrid(Grid):  # type: ignore[misc,unused-ignore]
             ids.append(str(turn.number))
         return ids
 
-    def pull_messages(self, message_ids: Iterable[str]) -> list[Any]:
-        """Returns the replies that have arrived, in the order of their messages."""
+    def pull_messages(
+        self,
+        reply_to_message_ids: Iterable[str] | None = None,
+        *,
+        message_ids: Iterable[str] | None = None,
+    ) -> list[Any]:
+        """Returns the replies that have arrived, in the order of their messages. Flower has two
+        names for the ids. Without ids, all replies are returned.
+        """
+        named = message_ids if reply_to_message_ids is None else reply_to_message_ids
         with self._lock, fatal_user_errors():
             self.scheduler.catch_up()
-            wanted = set(message_ids)
+            wanted = {*self._open, *self._late} if named is None else set(named)
             for one in wanted & self._late.keys():
                 self._open[one] = self._late.pop(one)
             ids = sorted(self._open.keys() & wanted, key=int)

@@ -11,7 +11,7 @@ from fluffle.flower.grid.interface import FluffleGrid
 from fluffle.flower.grid.thread_pool import CONCURRENT
 from fluffle.flower.grid.virtual_time import VirtualTime
 from fluffle.flower.internals import replace_member
-from fluffle.flower.releases import Server, SimpleClientManager, strategy_utils
+from fluffle.flower.releases import Server, SimpleClientManager, Strategy, strategy_utils
 
 #: How often a client manager with a time limit looks for nodes.
 _LOOKS = 100
@@ -34,7 +34,14 @@ def use_grid_clock(grid: FluffleGrid, places: Collection[str]) -> Iterator[None]
             manager.all()
         return True
 
+    def send_and_receive(grid: Any, messages: Any, timeout: float) -> Any:
+        return grid.send_and_receive(messages, timeout=timeout)
+
     with ExitStack() as stack:
+        # Strategies of newer releases poll for their replies, on the real clock.
+        for module in (strategy_utils, sys.modules[Strategy.__module__]):
+            if hasattr(module, "send_and_receive"):
+                replace_member(stack, module, "send_and_receive", send_and_receive)
         for owner, name, ours in (
             (sys.modules[Server.__module__], "concurrent", CONCURRENT),
             (SimpleClientManager, "wait_for", wait_for),

@@ -156,8 +156,14 @@ class MessageApiStrategy(CapturedStrategy):
         train_config: Any = None,
         evaluate_config: Any = None,
         evaluate_fn: Callable[[int, Any], Any] | None = None,
+        should_stop: object = None,
     ) -> None:
         """The arguments of ``strategy.start``, with their defaults."""
+        if should_stop is not None:
+            raise UserError(
+                "Fluffle's strategies would not call should_stop. Remove it, and set "
+                "experiment.patience or experiment.target_value."
+            )
         super().__init__()
         self.whole_strategy = strategy
         self.strategy = strategy = without_wrapper(strategy)
