@@ -178,7 +178,9 @@ comma := ,
 PIP = $(@D)/bin/pip --quiet --disable-pip-version-check
 install = $(if $(LOCKED),$(@D)/bin/python scripts/install-locked $(2:%=requirements/%.txt) \
   && $(PIP) install --no-deps --no-build-isolation --editable .,$(PIP) install --upgrade --editable '.[$(1)]')
-environment = [ -x $(@D)/bin/pip ] || { python=$$(scripts/find-python $(PYTHON)) && "$$python" -m venv $(@D); }
+environment = if [ -x $(@D)/bin/pip ]; then scripts/find-python $(@D)/bin/python &> /dev/null \
+  || { echo "$(@D) has another Python than 3.14. Run make clean, and repeat your command." >&2; exit 2; }; \
+  else python=$$(scripts/find-python $(PYTHON)) && "$$python" -m venv $(@D); fi
 
 # The two builds of TensorFlow have the same files, so one must go before the other comes.
 $(INSTALLED): pyproject.toml requirements/$(EXTRA).txt

@@ -144,7 +144,8 @@ def test_a_client_reads_a_large_model_and_hears_of_each_mistake(url, lead, feder
         def stream(name, offset):
             return messages(f"{federation}.{name}", **{"x-stream-offset": offset})
 
-        notice, _ = next(stream("latest-model", "last"))
+        # Without a mailbox, "last" can miss a model that is published at this moment.
+        notice, _ = next(stream("latest-model", 0))
         parts, places = stream("model-parts", notice["parts_offset"]), {}
         while sum(map(len, places.values())) < notice["parts_size"]:
             headers, body = next(parts)

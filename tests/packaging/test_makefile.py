@@ -45,6 +45,13 @@ def test_the_newest_versions_replace_the_locked_ones(environment: Path) -> None:
     assert "--upgrade" in make_run(environment, "LOCKED=")
 
 
+def test_an_environment_of_another_python_is_refused(environment: Path) -> None:
+    (environment / "bin/python").write_text("#!/bin/sh\nexit 1\n")
+    calls = make_run(environment)
+    assert "Run make clean" in calls
+    assert "pip" not in calls
+
+
 def test_an_unknown_extra_is_refused(environment: Path) -> None:
     assert "EXTRA must be cpu or gpu, not cuda" in make_run(environment, "EXTRA=cuda")
 
