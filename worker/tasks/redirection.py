@@ -129,9 +129,12 @@ def _unfilled(one: Any, leading: set[int]) -> Any:
     """Returns a copy whose parts can be replaced without a change to the original."""
     if isinstance(one, FunctionType):
         return _unfilled_function(one, leading)
-    if not hasattr(type(one), "get_config"):
+    if isinstance(one, dict | list):
         return copy.copy(one)
-    twin = object.__new__(type(one))  # Keras would copy a loss by saving it
+    # Keras would copy a loss by saving it, and a class's own way may share the attributes.
+    if not hasattr(type(one), "get_config") and vars(twin := copy.copy(one)) is not vars(one):
+        return twin
+    twin = object.__new__(type(one))
     vars(twin).update(vars(one))
     return twin
 

@@ -19,6 +19,11 @@ class Holder:
         return self.function()
 
 
+class Restored(Holder):
+    def __setstate__(self, state):
+        self.__dict__ = state
+
+
 def called(function):
     return function()
 
@@ -43,6 +48,7 @@ WRAPPERS = {
     "partial": lambda function: partial(called, function),
     "keyword": lambda function: partial(called, function=function),
     "method": lambda function: Holder(function).call,
+    "restored": lambda function: Restored(function).call,
     "list": lambda function: inside([0, function], 1),
     "tuple": lambda function: inside(Pair(0, function), 1),
     "dict": lambda function: inside(OrderedDict(a=0, b=function), "b"),
