@@ -52,7 +52,7 @@ class UpdateRecord(UpdateFacts):
         update passes here, and ``model_construct`` takes several times as long.
         """
         record = cls.__new__(cls)
-        empty = {"__pydantic_extra__": None, "__pydantic_private__": None}  # for pydantic 2.7
+        empty = {"__pydantic_extra__": None, "__pydantic_private__": None}  # instead of {}
         record.__setstate__({"__dict__": fields, "__pydantic_fields_set__": set(fields), **empty})
         return record
 

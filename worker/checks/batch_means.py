@@ -9,17 +9,16 @@ import math
 import warnings
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
-from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
 from fluffle.schemas.metrics.criterion import NAMED
+from fluffle.schemas.tensors import Array
 from fluffle.worker.checks.logger import log
 from fluffle.worker.data.nested_arrays import count_examples, labels_of
 from fluffle.worker.tasks.task import Task, examples_of
 
-Array = NDArray[Any]
 #: Returns a metric of these outputs and targets.
 OfBatch = Callable[[Array, Array], float]
 

@@ -10,17 +10,14 @@ from __future__ import annotations
 
 import math
 from itertools import pairwise
-from typing import Any
 from zlib import crc32
 
 import numpy as np
-from numpy.typing import NDArray
 
+from fluffle.schemas.tensors import Array
 from fluffle.worker.data.alignment import description_of
 from fluffle.worker.data.nested_arrays import Examples, named_leaves
 from fluffle.worker.type_aliases import Nested
-
-Array = NDArray[Any]
 
 _QUARTERS = 4
 #: Collected data often have some duplicates. Copies count from this share of the examples on, and

@@ -9,8 +9,9 @@ import numpy as np
 from fluffle.base.errors import printable
 from fluffle.schemas import UserError
 from fluffle.schemas.tables.task_and_partition import TaskTable
+from fluffle.schemas.tensors import Array
 from fluffle.worker.data.reading_context import assessed_client
-from fluffle.worker.data.splits import Array, Mask
+from fluffle.worker.data.splits import Mask
 
 
 @dataclass

@@ -8,13 +8,11 @@ from functools import cached_property, lru_cache
 from typing import Any
 
 import numpy as np
-from numpy.typing import NDArray
 
 from fluffle.schemas import UserError
+from fluffle.schemas.tensors import Array
 from fluffle.worker.data.missing_cells import may_be_missing
 from fluffle.worker.data.spellings import spelling_key
-
-Array = NDArray[Any]
 
 #: How ``spelling_key`` spells a missing value.
 _NO_NAMES = {"", "nan", "none", "null", "<na>", "na", "n/a", "nat", "?", "-"}

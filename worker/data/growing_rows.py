@@ -19,8 +19,9 @@ from pathlib import Path
 import numpy as np
 from numpy.typing import NDArray
 
+from fluffle.schemas.tensors import Array
 from fluffle.worker.data.fingerprints import bytes_of
-from fluffle.worker.data.splits import Array, Mask, Split
+from fluffle.worker.data.splits import Mask, Split
 
 Hashes = NDArray[np.uint64]
 

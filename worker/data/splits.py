@@ -17,6 +17,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fluffle.schemas import UserError
+from fluffle.schemas.tensors import Array
 from fluffle.worker.data.description import Description, Division
 from fluffle.worker.data.groups import count_groups, numbered_groups, own_name
 from fluffle.worker.data.nested_arrays import are_continuous, count_examples, labels_of
@@ -26,7 +27,6 @@ from fluffle.worker.data.stored_readings import has_earlier_splits
 from fluffle.worker.type_aliases import Nested
 
 Mask = NDArray[np.bool_]
-Array = NDArray[Any]
 
 #: Keeps the validation examples independent of a split with the same seed.
 _VALIDATION = 2**32

@@ -5,7 +5,8 @@ from __future__ import annotations
 import numpy as np
 
 from fluffle.schemas import UserError
-from fluffle.worker.metrics.predictions import Array, Predictions
+from fluffle.schemas.tensors import Array
+from fluffle.worker.metrics.predictions import Predictions
 
 #: Probabilities stay this far from 0 and 1, whose log-odds are infinite.
 _LEAST = 1e-12

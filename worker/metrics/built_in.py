@@ -15,7 +15,8 @@ from collections.abc import Collection
 import numpy as np
 
 from fluffle.schemas import UserError
-from fluffle.worker.metrics.predictions import NO_THRESHOLD, Array, Predictions
+from fluffle.schemas.tensors import Array
+from fluffle.worker.metrics.predictions import NO_THRESHOLD, Predictions
 
 #: A smaller probability counts as this one, as in Keras's cross-entropy.
 _LEAST = 1e-7

@@ -5,8 +5,9 @@ from __future__ import annotations
 import numpy as np
 
 from fluffle.schemas import UserError
+from fluffle.schemas.tensors import Array
 from fluffle.worker.metrics.binary_scores import ScoreCollector
-from fluffle.worker.metrics.predictions import NO_THRESHOLD, Array, Predictions
+from fluffle.worker.metrics.predictions import NO_THRESHOLD, Predictions
 
 #: The counts of so many classes need 200 MB. A language model's vocabulary has many more.
 _MAX_CLASSES = 5000
@@ -34,4 +35,4 @@ class ConfusionCounter(ScoreCollector):
             predicted = (scores.ravel() > (0.0 if are_logits else 0.5)).astype(np.intp)
         if self.counts is None:
             self.counts = np.zeros((classes, classes), np.int64)
-        np.add.at(self.counts, (truth.ravel().astype(np.int64), predicted.astype(np.int64)), 1)
+        np.add.at(self.counts, (truth.ravel().astype(np.int64), predicted), 1)

@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
-from numpy.typing import NDArray
 
 from fluffle.schemas import UserError
-
-Array = NDArray[Any]
+from fluffle.schemas.tensors import Array
 
 #: Why a batch whose ``are_logits`` is None has no predicted classes.
 NO_THRESHOLD = (

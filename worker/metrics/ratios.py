@@ -7,7 +7,7 @@ import math
 import numpy as np
 
 from fluffle.schemas.study.assessment import Ratio
-from fluffle.worker.metrics.predictions import Array
+from fluffle.schemas.tensors import Array
 
 #: By a figure's name, what each example adds to its numerator and to its denominator.
 Terms = dict[str, tuple[Array, Array]]

@@ -9,7 +9,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fluffle.schemas.study.assessment import StandardError
-from fluffle.worker.metrics.predictions import Array
+from fluffle.schemas.tensors import Array
 
 
 def jackknife_samples(patients: Array, count: int) -> Iterator[NDArray[np.int32]]:

@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 from fluffle.schemas import Tensors
 from fluffle.schemas.privacy_accounting import DpSgdNoise
 from fluffle.schemas.submodel import Submodel
-from fluffle.worker.metrics.predictions import Array
+from fluffle.schemas.tensors import Array
 from fluffle.worker.training.seeds import RandomStreams
 
 #: A function that returns a client's state after its newest training. Before the client's first

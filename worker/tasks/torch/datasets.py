@@ -8,8 +8,8 @@ from os import PathLike, fspath
 from typing import Any
 
 import numpy as np
-from numpy.typing import NDArray
 
+from fluffle.schemas.tensors import Array
 from fluffle.worker.data.copies import signature_of
 from fluffle.worker.data.dataset_members import members_of
 from fluffle.worker.data.description import Description, Numbering, with_description
@@ -21,8 +21,6 @@ from fluffle.worker.tasks.torch.labels import (
     label_place,
     labels_of_items,
 )
-
-Array = NDArray[Any]
 
 
 def described_items(data: Any, readable: Any, source: str, label: Place | None) -> Examples:

@@ -14,17 +14,13 @@ import keras
 import numpy as np
 
 from fluffle.schemas import UserError
+from fluffle.schemas.tensors import Array
 from fluffle.worker.checks.batch_means import examples_to_try, warn_about_batch_means
 from fluffle.worker.checks.logger import log
 from fluffle.worker.data.nested_arrays import count_examples, is_structured, map_structure
 from fluffle.worker.keras_internals import loss_argument, mask_of
 from fluffle.worker.metrics.accumulator import NUMPY, MetricAccumulator, naming_examples
-from fluffle.worker.metrics.predictions import (
-    Array,
-    Predictions,
-    class_predictions,
-    label_predictions,
-)
+from fluffle.worker.metrics.predictions import Predictions, class_predictions, label_predictions
 from fluffle.worker.tasks.keras.clone import fixed_batch_size
 from fluffle.worker.tasks.keras.losses import (
     is_binary,

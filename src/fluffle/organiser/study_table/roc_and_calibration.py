@@ -9,8 +9,8 @@ from statistics import NormalDist
 import numpy as np
 
 from fluffle.schemas.study.assessment import Ratio
+from fluffle.schemas.tensors import Array
 from fluffle.schemas.wire.auc_bins import AucBins
-from fluffle.worker.metrics.predictions import Array
 from fluffle.worker.metrics.ratios import calibration_terms, ratio_of, risks_of, threshold_terms
 from fluffle.worker.metrics.standard_errors import share_below
 

@@ -10,6 +10,7 @@ import numpy as np
 
 from fluffle.schemas import Evaluation, GlobalModel, Tensors, UserError
 from fluffle.schemas.metrics.site_metrics import ONE_SITE
+from fluffle.schemas.tensors import Array
 from fluffle.schemas.wire.auc_bins import AUC_BINS, AucBins
 from fluffle.schemas.wire.field_types import MAX_METRIC
 from fluffle.site.measurements.contribution import format_metric
@@ -17,7 +18,6 @@ from fluffle.site.policy.rules import OpenPolicy, SitePolicy
 from fluffle.site.training_process.process import Interrupted
 from fluffle.site.training_process.protocol import RowMarks
 from fluffle.site.training_process.trainer_proxy import TrainerProxy
-from fluffle.worker.metrics.predictions import Array
 from fluffle.worker.services.evaluations import evaluation_of
 from fluffle.worker.training.interface import LocalTrainer, Scope, ScoringTrainer
 

@@ -13,8 +13,8 @@ import numpy as np
 
 from fluffle.schemas.metrics.criterion import DEFINED
 from fluffle.schemas.study.assessment import FALSE_FINDINGS, MISSED, PREDICTED, Ratio
+from fluffle.schemas.tensors import Array
 from fluffle.site.policy.rules import SitePolicy
-from fluffle.worker.metrics.predictions import Array
 from fluffle.worker.metrics.ratios import (
     Terms,
     calibration_terms,

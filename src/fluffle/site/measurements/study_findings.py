@@ -13,6 +13,7 @@ from fluffle.schemas import Tensors, UserError
 from fluffle.schemas.messages import VALIDATION
 from fluffle.schemas.metrics.criterion import DEFINED
 from fluffle.schemas.study.assessment import Findings, StandardError
+from fluffle.schemas.tensors import Array
 from fluffle.schemas.wire.auc_bins import AucBins
 from fluffle.schemas.wire.field_types import MAX_METRIC
 from fluffle.site.measurements.held_out_metrics import finite_scores, patients_of
@@ -20,7 +21,6 @@ from fluffle.site.measurements.shared_ratios import SharedRatios
 from fluffle.site.policy.rules import SitePolicy
 from fluffle.site.training_process.process import ChildLost, Interrupted
 from fluffle.site.training_process.protocol import RowMarks
-from fluffle.worker.metrics.predictions import Array
 from fluffle.worker.metrics.standard_errors import (
     auc_with_error,
     jackknife_error,

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 from fluffle.base.errors import printable
 from fluffle.schemas import Plan, Tensors
-from fluffle.schemas.tensors import model_groups, spec, spec_mismatch
+from fluffle.schemas.tensors import Array, model_groups, spec, spec_mismatch
 from fluffle.schemas.weights.extras import checked_extras
 from fluffle.site.policy.rules import MADE_BY_STEPS
 from fluffle.site.training_process.process import InvalidReply
@@ -21,7 +21,6 @@ from fluffle.site.training_process.protocol import (
     Trained,
 )
 from fluffle.site.training_process.task_proxy import TaskProxy
-from fluffle.worker.metrics.predictions import Array
 from fluffle.worker.training.interface import ALL, Job, Scope, TrainingResult
 
 

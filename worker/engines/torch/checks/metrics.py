@@ -11,7 +11,8 @@ import torch
 from fluffle.base.global_random import temporary_seed
 from fluffle.schemas import UserError
 from fluffle.schemas.metrics.criterion import NAMED
-from fluffle.worker.checks.batch_means import Array, examples_to_try, warn_about_batch_means
+from fluffle.schemas.tensors import Array
+from fluffle.worker.checks.batch_means import examples_to_try, warn_about_batch_means
 from fluffle.worker.engines.torch.device.selection import device
 from fluffle.worker.engines.torch.step.forward_and_loss import LossInputs
 from fluffle.worker.engines.torch.tensors import tensor_of, view_of
