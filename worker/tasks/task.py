@@ -17,6 +17,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fluffle.base.errors import printable
+from fluffle.base.global_random import ONE_AT_A_TIME
 from fluffle.base.logs import WarnOnce
 from fluffle.plugins.user_code import is_custom
 from fluffle.schemas import UserError
@@ -336,7 +337,8 @@ class Task(ABC):
 
     @cached_property
     def _read(self) -> dict[str, Examples]:
-        return {}
+        read: dict[str, Examples] = vars(self).setdefault("_read", {})  # one for all threads
+        return read
 
     @cached_property
     def _all(self) -> NDArray[np.int32]:
@@ -567,9 +569,12 @@ def positive_of(task: Task) -> int | None:
 def _cached_examples(task: Task, part: str) -> Examples:
     """Returns the examples, which are read only once, since a second reading may differ."""
     if part not in task._read:
-        with recorded_in(readings_of(task)):
-            found = task._read.setdefault(part, _read_examples(task, part))
-        log_lines(description_of(found))
+        # A task may keep its split in a ``cached_property``, which each thread would compute.
+        with ONE_AT_A_TIME:
+            if part not in task._read:
+                with recorded_in(readings_of(task)):
+                    found = task._read.setdefault(part, _read_examples(task, part))
+                log_lines(description_of(found))
     return task._read[part]
 
 

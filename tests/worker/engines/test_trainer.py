@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import random
+import sys
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import numpy as np
@@ -457,6 +459,29 @@ def test_trainers_of_one_plan_share_the_trace_but_no_variables(training: dict[st
     # Then nothing is traced again, and neither sees the other's weights or optimizer
     assert together == alone
     assert len(traces) == once
+
+
+def test_a_trace_can_be_shared_from_the_moment_at_which_it_ends() -> None:
+    # Given a thread that loses the processor just when it has traced
+    first, second = (TensorFlowTrainer(plan(Noisy, batch_size=7)) for _ in range(2))
+    base, job = first.initial(), Job("0", 0)
+    meanwhile = []
+
+    def let_second_train(frame: Any, event: str, _: Any) -> None:
+        if event == "return" and frame.f_code is TensorFlowTrainer._training.func.__code__:
+            with ThreadPoolExecutor() as other:
+                meanwhile.append(other.submit(second.train, base, job))
+
+    # When another thread begins its first training meanwhile
+    sys.setprofile(let_second_train)
+    try:
+        trained = first.train(base, job)
+    finally:
+        sys.setprofile(None)
+
+    # Then both train the same
+    (other,) = meanwhile
+    assert tensors_sha256(other.result().tensors) == tensors_sha256(trained.tensors)
 
 
 def test_clients_of_any_size_share_one_trace(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import cached_property
+from functools import cache, cached_property
 from typing import Any
 
 from fluffle.worker.engines.jax.program import Program
@@ -16,7 +16,7 @@ class ProgramCache:
 
     def __init__(self, make: Callable[[], Program]) -> None:
         """make: a function that returns the ``Program`` to compile, called when it is needed."""
-        self._make = make
+        self._make = cache(make)  # several threads may enter ``program``
         self._programs: dict[tuple[Any, ...], _Traced] = {}
 
     @cached_property

@@ -265,6 +265,8 @@ class TensorFlowTrainer(KerasTrainer):
             counts = tf.TensorSpec([2], tf.int32)
             traced = self._traced(self._train_graph(early, last), last, seeds, counts)
             if self.plan.training.algorithm in (None, *ALGORITHMS):  # others may have variables
+                # ``cached_property`` stores it only after the lock, when a twin may have asked.
+                self._training = traced
                 _compiled.add(self)
             return traced
 
