@@ -57,6 +57,7 @@ from fluffle.worker.data.spellings import are_numbers, category_indices
 from fluffle.worker.data.splits import validation_examples
 from fluffle.worker.data.stored_readings import split_rules
 from fluffle.worker.datasets import Progress
+from fluffle.worker.tasks.computed_once import computed_once
 from fluffle.worker.tasks.error_text import quoted
 from fluffle.worker.tasks.internals import TaskInternals
 from fluffle.worker.tasks.usable_client import first_usable_client
@@ -282,7 +283,7 @@ class Task(ABC):
         """
         return x
 
-    @cached_property
+    @computed_once
     def decided_on(self) -> tuple[Literal["validation", "dataset"], NDArray[np.int32]] | None:
         """The examples that decide when a run stops and which version is the best one. The first
         value is the name of the method that returns these examples. The second value has their
@@ -308,7 +309,7 @@ class Task(ABC):
         whose = np.asarray(owners)
         return examples[np.isin(whose[examples], whose[np.concatenate(self._partition)])]
 
-    @cached_property
+    @computed_once
     def _held_out(self) -> NDArray[np.int32]:
         if not sets_aside(self):
             return np.zeros(0, np.int32)
@@ -344,14 +345,14 @@ class Task(ABC):
     def _all(self) -> NDArray[np.int32]:
         return np.arange(count_examples(_cached_examples(self, "dataset").y), dtype=np.int32)
 
-    @cached_property
+    @computed_once
     def _noisy(self) -> Nested:
         parts = [self.client_indices(str(client)) for client in range(self.clients)]
         return add_feature_noise(
             _cached_examples(self, "dataset").x, parts, self.partition.noise or 0.0, self.seed
         )
 
-    @cached_property
+    @computed_once
     def _partition(self) -> list[NDArray[np.int32]]:
         y = _cached_examples(self, "dataset").y
         owners = self.owners()
