@@ -175,5 +175,8 @@ class LivenessTracker:
         return has_reached_limit and self.hangs.seems_hung(name)
 
     def _may_work(self, name: str) -> bool:
+        """A report can arrive after the answer or the refusal that has ended its training."""
         state = self._roster[name].state
-        return state not in ("paused", "finished") if is_site(name) else state in WITH_TURN
+        if is_site(name):
+            return state not in ("paused", "declined", "finished")
+        return state in WITH_TURN

@@ -50,9 +50,8 @@ TRANSITIONS: Mapping[Event, Mapping[State, State]] = {
     "list": {"free": "new", "undecided": "new"},
     "invite": {"free": "undecided"},
     "ask": {"free": "asked", "quarantined": "asked"},
-    # A report can arrive after the answer that has ended its training.
-    "work": _from_all("working", but=("free", "paused", "quarantined")),
-    "hang": _from_all("hung", but=("free", "paused", "quarantined")),
+    "work": _from_all("working", but=("free", "paused", "quarantined", "declined")),
+    "hang": _from_all("hung", but=("free", "paused", "quarantined", "declined")),
     "time out": {"new": "silent", "asked": "silent", "working": "silent"},
     "finish": _from_all("free"),
     "drop": _from_all("free") | {"hung": "quarantined"},

@@ -134,6 +134,7 @@ class World:
             self.let_pass(PASSES_S)
             return
         player = self.players[name]
+        was_at_work = player.does == "trains"
         player.since = self.now
         player.does = event
         player.is_given_up &= event == "dies"
@@ -152,6 +153,8 @@ class World:
             self.take(coordinator.on_unable(name, "0 trainings are left", self.now))
         elif event == "declines":
             self.take(coordinator.on_unable(name, BUDGET_SPENT, self.now))
+            if was_at_work:  # it still reports while it ends its training process
+                self.take(coordinator.on_report(name, self.now, PauseReport(0)))
         elif event == "returns":
             player.starts += 1
             player.does = "idles"

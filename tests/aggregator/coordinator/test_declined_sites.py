@@ -7,7 +7,7 @@ import pytest
 from fluffle.aggregator.ledger.view import read_run_meta
 from fluffle.broker import Envelope
 from fluffle.schemas import ClientFailed, Event
-from fluffle.schemas.study.proposals import BUDGET_SPENT, REJECTED, USED_UP, WITHDRAWN
+from fluffle.schemas.study.proposals import BUDGET_SPENT, REJECTED, TOO_FEW, USED_UP, WITHDRAWN
 from tests.aggregator.scripted_sites import SiteFederation
 
 MODES = pytest.mark.parametrize("mode", ["concurrent", "cohort"])
@@ -77,6 +77,20 @@ def test_an_update_that_a_refusal_has_overtaken_counts_and_does_not_undo_the_ref
     run.train("c", base=0)
     run.wait(15)
     assert (run.service.outcome, run.coordinator.updates) == ("failed", 3)
+
+
+@MODES
+def test_a_late_report_does_not_undo_a_refusal_but_joining_again_does(tmp_path, mode):
+    run = needing_all(tmp_path, mode, "ab", strategy="fedavg", on_deadline="extend")
+    run.tell("b", "unable", TOO_FEW)
+    run.report("b", 0)
+    run.train("a")
+    assert run.coordinator.version == 2
+    run.tell("b", "joined")
+    run.train("a")
+    assert run.coordinator.version == 2
+    run.train("b")
+    assert run.coordinator.version == 3
 
 
 def test_a_run_waits_for_a_site_whose_people_decide_anew(tmp_path):
