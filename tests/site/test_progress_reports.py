@@ -38,6 +38,18 @@ class Site(ArrayTask):
     def evaluate(self, weights):
         return {"loss": 1.0}
 """
+#: Its process takes long to end.
+UNREADABLE = """
+import atexit, time
+from fluffle import Task
+
+class Site(Task):
+    model = test = None
+
+    def dataset(self):
+        atexit.register(time.sleep, 0.5)
+        raise OSError("the drive is gone")
+"""
 PRIVATE = {"steps": {"clip_norm": 1.0, "noise_std": 1.0}, "privacy": {"epsilon": 50.0}}
 
 
@@ -82,6 +94,25 @@ def test_a_site_that_is_stopped_sends_its_update_and_then_leaves(
     assert [answer.examples for answer in site.sent] == [9]
     assert until(site, "left")
     assert not abandoned.is_set()
+
+
+@pytest.mark.slow
+def test_a_site_that_has_given_up_is_no_longer_at_work(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for pause in ("LONG_S", "OFTEN_S"):
+        monkeypatch.setattr(f"fluffle.site.service.progress_reports.{pause}", 0.01)
+    (tmp_path / "site_task.py").write_text(UNREADABLE)
+    tasks.set_local_task(f"{tmp_path / 'site_task.py'}:Site", tmp_path)
+    site = Scripted()
+    site.start(stay=True, launches=None)
+    site.publish(0)
+    assert site.take().type == "client-failed"
+    while site.leader.receive(0.001):  # the failure may have overtaken earlier reports
+        pass
+    site.service.stop()
+    assert len(until(site, "left")) <= 2  # one report may have been on its way
+    site.thread.join()
 
 
 @pytest.mark.slow

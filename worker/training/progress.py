@@ -69,6 +69,7 @@ class WorkProgress:
         #: None outside a loop whose steps are counted.
         self.counter: Counter | None = None
         self.has_trained = False
+        self.is_given_up = False
 
 
 class _ThisThread(threading.local):
@@ -106,6 +107,12 @@ def begin_phase(phase: WorkPhase) -> None:
         progress.phase = phase
         progress.has_trained |= phase is WorkPhase.TRAINING
         progress.beats += 1
+
+
+def give_up_work() -> None:
+    """Note that this thread's work will bring no update, although cleaning up may take a while."""
+    if progress := _this_thread.progress:
+        progress.is_given_up = True
 
 
 @contextmanager

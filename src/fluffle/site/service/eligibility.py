@@ -25,6 +25,7 @@ from fluffle.site.training_process.process import ChildLost, Interrupted, NotSta
 from fluffle.worker.services.model_receiver import ReceivedModel
 from fluffle.worker.services.turn_answers import failed_update
 from fluffle.worker.tasks.task_hash_check import OtherTask
+from fluffle.worker.training.progress import give_up_work
 
 _log = logging.getLogger(__name__)
 
@@ -180,6 +181,7 @@ class Eligibility:
 
     def _decline(self, model: GlobalModel, why: str, code: RefusalCode) -> None:
         """Tell a leader why this site sends no updates: for its log, and for the ledger."""
+        give_up_work()
         is_new = self._machine.decline(model, why)
         refusal = Refusal.of(why)
         # A further attempt shows that the run has stalled, perhaps because the event was lost.

@@ -43,6 +43,7 @@ from fluffle.worker.services.turn import (
     turn_actions,
 )
 from fluffle.worker.services.turn_answers import failed_update, initial_update
+from fluffle.worker.training.progress import give_up_work
 
 _log = logging.getLogger(__name__)
 
@@ -288,6 +289,7 @@ class Participation:
         _log.warning(f"version {turn.version}: the training failed: {why}")
 
     def _report_failure(self, turn: Assignment, reason: str) -> None:
+        give_up_work()
         failed = failed_update(turn, self._site.client, turn.version, UserError(reason))
         self.contribution.bytes_up += self._submit(turn, failed)
         self.contribution.failures += 1

@@ -101,6 +101,8 @@ class ProgressReporter:
             if watch.hang and self._stop.is_set():
                 self._leave(run)
                 return
+            if watch.work_progress.is_given_up:  # or the aggregator would wait for the site again
+                continue
             reports = [pause_report, watch.without_computation()]
             if is_request:  # the aggregator would compare its pauses with those of trainings
                 reports = [PauseReport(0) if one.seconds < FIRST_WAIT_S else one for one in reports]
