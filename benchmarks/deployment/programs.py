@@ -127,7 +127,7 @@ def _listens(port: int) -> bool:
         return link.connect_ex(("127.0.0.1", port)) == 0
 
 
-FLOWER = "flwr==1.42.0"
+FLOWER = "flwr==1.47.0"
 PROGRAMS = {
     "limit": Program("the limit", scripted("sockets.py")),
     "fluffle": Program("Fluffle on RabbitMQ", fluffle, unmeasured=2),

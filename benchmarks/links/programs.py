@@ -20,7 +20,7 @@ from fluffle.schemas import UserError
 
 SITES = [f"site{number}" for number in range(workload.SITES)]
 PORT = 8002
-FLOWER = ("flwr==1.42.0",)
+FLOWER = ("flwr==1.47.0",)
 NVFLARE = ("nvflare==2.9.0",)
 #: NVFlare's quantisation imports these, also for NumPy's arrays.
 QUANTISING = (*NVFLARE, "torch==2.13.0", "bitsandbytes==0.51.0", "safetensors")
