@@ -29,6 +29,7 @@ from fluffle.aggregator.strategies.base import (
 )
 from fluffle.aggregator.strategies.extras import ASKING_METHODS, METHODS, Order, methods_of
 from fluffle.aggregator.strategies.lost_writes import StepWatch
+from fluffle.base.signatures import signature_of
 from fluffle.plugins import user_code
 from fluffle.plugins.attributes import AttributeWatch
 from fluffle.plugins.registry import STRATEGY, call_plugin, explain_plugin_errors
@@ -117,7 +118,7 @@ class CustomStrategy:
         self._writes = StepWatch(self._name_of("step"))
         self.attributes = AttributeWatch(strategy)
         # An argument with a default is the user's own.
-        asked = inspect.signature(strategy.init).parameters.get("seed")
+        asked = signature_of(strategy.init).parameters.get("seed")
         self._seed = {"seed": seed} if asked and asked.default is asked.empty else {}
         if isinstance(strategy, Evaluating):
             self.on_evaluation = self._on_evaluation
@@ -135,7 +136,7 @@ class CustomStrategy:
         self._with_now = [
             verb
             for verb in ("accept", "step")
-            if not is_earlier and "now" in inspect.signature(getattr(strategy, verb)).parameters
+            if not is_earlier and "now" in signature_of(getattr(strategy, verb)).parameters
         ]
         self.reads_clock = bool(self._with_now)
         self._used = [*methods, *(["asks"] if is_asking else [])]

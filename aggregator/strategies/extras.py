@@ -23,13 +23,13 @@ resumed run or a replay does not have the change.
 
 from __future__ import annotations
 
-import inspect
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
 from fluffle.aggregator.strategies.base import State, Strategy
+from fluffle.base.signatures import signature_of
 from fluffle.plugins.registry import TASK
 from fluffle.plugins.user_code import is_custom
 from fluffle.schemas import ClientUpdate, Experiment, UserError, transforms
@@ -84,7 +84,7 @@ def exchanges_extras(strategy: Strategy) -> bool:
 
 def _takes(method: Any, count: int) -> bool:
     try:
-        inspect.signature(method).bind(*range(count))
+        signature_of(method).bind(*range(count))
     except TypeError:
         return False
     except ValueError:  # a compiled function may have no signature

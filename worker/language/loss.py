@@ -6,11 +6,11 @@ terms such as a router's load-balancing loss. Evaluations report only the cross-
 
 from __future__ import annotations
 
-import inspect
 from typing import Any
 
 import numpy as np
 
+from fluffle.base.signatures import signature_of
 from fluffle.worker.language.earlier import is_earlier_run
 from fluffle.worker.language.tokenisation import Tokens
 
@@ -80,7 +80,7 @@ def _causal_inputs(model: Any, batch: dict[str, Any]) -> dict[str, Any]:
     """The logits need more memory than all else, and those before the first answer are not used."""
     inputs = batch | {"use_cache": False}
     inner = getattr(model, "get_base_model", lambda: model)()
-    if "logits_to_keep" in inspect.signature(inner.forward).parameters:
+    if "logits_to_keep" in signature_of(inner.forward).parameters:
         first = int((batch["labels"][:, 1:] != _IGNORED).any(0).nonzero()[0])
         labels = batch["labels"][:, first:].contiguous()
         inputs |= {"labels": labels, "logits_to_keep": labels.shape[1]}

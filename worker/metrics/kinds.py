@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Any
 
+from fluffle.base.signatures import signature_of
 from fluffle.schemas import UserError
 from fluffle.schemas.metrics.criterion import NAMED
 
@@ -96,7 +97,7 @@ def _name_of(metric: Any) -> str:
 def takes_targets_first(function: Callable[..., Any], as_usual: bool) -> bool:
     """Returns the order of a function's arguments. as_usual: that of the framework's metrics."""
     try:
-        first = next(iter(inspect.signature(function).parameters), "")
+        first = next(iter(signature_of(function).parameters), "")
     except TypeError, ValueError:  # a function in C may have no signature
         return as_usual
     return _FIRST.get(first, as_usual)

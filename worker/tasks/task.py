@@ -19,6 +19,7 @@ from numpy.typing import NDArray
 from fluffle.base.errors import printable
 from fluffle.base.global_random import ONE_AT_A_TIME
 from fluffle.base.logs import WarnOnce
+from fluffle.base.signatures import signature_of
 from fluffle.plugins.user_code import is_custom
 from fluffle.schemas import UserError
 from fluffle.schemas.tables.task_and_partition import (
@@ -166,7 +167,7 @@ class Task(ABC):
             task.classes = next(one.categories for one in table.columns if one.role == "target")
         given = {"clients": table.clients, "partition": partition, "seed": seed}
         own = table.parameters or {}
-        signature = inspect.signature(task.__init__)  # type: ignore[misc]
+        signature = signature_of(task.__init__)  # type: ignore[misc]
         kinds = {one.kind for one in signature.parameters.values()}
         any_name = inspect.Parameter.VAR_KEYWORD in kinds
         named = (inspect.Parameter.POSITIONAL_OR_KEYWORD, inspect.Parameter.KEYWORD_ONLY)

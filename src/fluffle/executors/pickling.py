@@ -21,6 +21,7 @@ from typing import Any
 import cloudpickle
 
 from fluffle.executors import errors
+from fluffle.executors.script_objects import reduce_script_object, with_quoted_annotations
 
 #: The parts of a parcel, in order.
 Parcel = Sequence[bytes | memoryview]
@@ -47,8 +48,13 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
             return errors.reduce_error(value)
         if isinstance(value, CodeType):  # cloudpickle would drop the file's name, which errors show
             return marshal.loads, (marshal.dumps(value),)
-        reduced = self._reducer(value)
-        return super().reducer_override(value) if reduced is NotImplemented else reduced
+        for reducer in (self._reducer, reduce_script_object):
+            if (reduced := reducer(value)) is not NotImplemented:
+                return reduced
+        try:
+            return super().reducer_override(value)
+        except NameError:  # cloudpickle has evaluated a function's annotations
+            return super().reducer_override(with_quoted_annotations(value))
 
 
 def default_reducer(value: object) -> Any:

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import inspect
 import logging
 from collections.abc import Collection
 
+from fluffle.base.signatures import signature_of
 from fluffle.schemas import Experiment, UserError
 from fluffle.schemas.messages import VALIDATION
 from fluffle.schemas.tables import task_and_partition
@@ -51,7 +51,7 @@ def check(task: ArrayTask, experiment: Experiment) -> None:
     devices = experiment.devices
     if devices is not None and devices.effective("stragglers"):
         raise UserError(f"{NO_STRAGGLERS}: set devices.stragglers = 0")
-    signature = inspect.signature(task.train)
+    signature = signature_of(task.train)
     try:
         signature.bind(
             *_GIVEN, **accepted_arguments(task.train, version=0, extras={}, steps=None, epochs=1)

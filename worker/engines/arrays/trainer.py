@@ -17,6 +17,7 @@ import numpy as np
 
 from fluffle.base.global_random import has_torch
 from fluffle.base.logs import WarnOnce
+from fluffle.base.signatures import signature_of
 from fluffle.schemas import Plan, Tensors, UserError
 from fluffle.schemas.messages import VALIDATION
 from fluffle.schemas.tables.training import TrainingTable
@@ -399,7 +400,7 @@ def _own_defaults(task: ArrayTask) -> set[str]:
 
 @lru_cache(maxsize=4)  # a signature takes longer than a small update's arithmetic
 def _parameters_of(function: Callable[..., Any]) -> Mapping[str, inspect.Parameter]:
-    return inspect.signature(function).parameters
+    return signature_of(function).parameters
 
 
 def _own_state(state: Tensors | None) -> Tensors | None:

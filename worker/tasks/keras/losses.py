@@ -11,6 +11,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from fluffle.base.errors import closest_name
+from fluffle.base.signatures import signature_of
 from fluffle.plugins.keras_2 import refuse_keras_2
 from fluffle.schemas import UserError
 from fluffle.schemas.metrics.criterion import NAMED
@@ -179,7 +180,7 @@ def _compile_argument(task: Task, model: keras.Model, name: str) -> Any:
 
 def _is_method(function: Callable[..., Any]) -> bool:
     """Returns whether a loss or a metric takes the task before its targets and predictions."""
-    parameters = inspect.signature(function).parameters
+    parameters = signature_of(function).parameters
     needed = [one for one in parameters.values() if one.default is one.empty]
     positional = sum(one.kind <= one.POSITIONAL_OR_KEYWORD for one in needed)
     return next(iter(parameters), "") == "self" or positional > 2

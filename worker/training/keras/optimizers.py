@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import inspect
 from collections.abc import Sequence
 
 import keras
 import numpy as np
 
+from fluffle.base.signatures import signature_of
 from fluffle.schemas import UserError
 from fluffle.schemas.tables.training import TrainingTable
 from fluffle.worker.tasks.error_text import quoted
@@ -22,7 +22,7 @@ def make_keras_optimizer(table: TrainingTable) -> keras.Optimizer:
     kind = optimizer_class(table.optimizer, keras.optimizers, "keras.optimizers")
     parameters = dict(table.optimizer_parameters or {})
     no_decay = parameters.pop("no_decay", [])
-    taken = [n for n in inspect.signature(kind.__init__).parameters if n not in _NO_PARAMETERS]
+    taken = [n for n in signature_of(kind.__init__).parameters if n not in _NO_PARAMETERS]
     check_parameters(parameters, taken, kind.__name__)
     if table.optimizer.lower() == "sgd":
         parameters = {"momentum": table.momentum, "nesterov": table.nesterov} | parameters

@@ -16,6 +16,7 @@ from typing import Any
 
 import numpy as np
 
+from fluffle.base.signatures import signature_of
 from fluffle.flower.grid.interface import fatal_user_errors
 from fluffle.flower.grid.rounds import Rounds
 from fluffle.flower.grid.run_folder import RunFolder
@@ -65,7 +66,7 @@ class StrategyObserver:
             yield
 
     def _loop(self, method: Callable[..., Any], *args: Any, **options: Any) -> Any:
-        call = inspect.signature(method).bind(*args, **options)
+        call = signature_of(method).bind(*args, **options)
         call.apply_defaults()
         given = call.arguments
         if callable(evaluate := given.get("evaluate_fn")):

@@ -13,6 +13,7 @@ from typing import Any, NamedTuple, SupportsFloat
 import torch
 from torch import nn
 
+from fluffle.base.signatures import signature_of
 from fluffle.plugins.registry import explain_plugin_errors
 from fluffle.schemas import UserError
 from fluffle.worker.engines.torch.data.batches import (
@@ -206,7 +207,7 @@ class Objective:
     def _training_step(self, given: Any, x: Nested, position: int) -> tuple[Any, Nested]:
         """Lightning's method returns no outputs, so they are those of ``forward``."""
         method: Any = self.model.training_step
-        arguments = (given, position)[: len(inspect.signature(method).parameters)]
+        arguments = (given, position)[: len(signature_of(method).parameters)]
         seen: list[Any] = []
         with self.model.register_forward_hook(lambda _, __, outputs: seen.append(outputs)):
             stepped = method(*arguments)
@@ -402,7 +403,7 @@ def _loss_of(task: TorchTask, model: nn.Module, device: torch.device) -> Measure
         loss = nn.CrossEntropyLoss(ignore_index=IGNORED if ignored is None else int(ignored))
     if inspect.ismethod(loss) and loss.__self__ is task:
         # Python turns ``loss = F.mse_loss`` in a class into a method.
-        is_method = next(iter(inspect.signature(loss.__func__).parameters)) == "self"
+        is_method = next(iter(signature_of(loss.__func__).parameters)) == "self"
         loss = loss if is_method else loss.__func__
     if isinstance(loss, partial) and not loss.args and loss.func in _OF_CLASSES:
         loss = _CLASS_OF[loss.func](**loss.keywords)  # the class shows its weights and reduction

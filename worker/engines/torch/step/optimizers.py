@@ -6,13 +6,13 @@ A trainer makes one optimizer, and empties its state before each training.
 from __future__ import annotations
 
 import copy
-import inspect
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import torch
 from torch import nn
 
+from fluffle.base.signatures import signature_of
 from fluffle.schemas import Tensors, UserError
 from fluffle.schemas.tables.training import TrainingTable
 from fluffle.worker.engines.torch.device.transfers import arrays_of, tensors_on
@@ -204,7 +204,7 @@ def _make_optimizer(
     """Returns the optimizer of ``torch.optim`` that the table names."""
     kind = optimizer_class(table.optimizer, torch.optim, "torch.optim")
     groups = _groups(parameters, options.pop("no_decay", []))
-    taken = [name for name in inspect.signature(kind).parameters if name not in ("params", "lr")]
+    taken = [name for name in signature_of(kind).parameters if name not in ("params", "lr")]
     check_parameters(options, [*taken, *_CLIPS], f"torch.optim.{kind.__name__}")
     if kind is torch.optim.SGD:
         nesterov = table.nesterov and table.momentum > 0
