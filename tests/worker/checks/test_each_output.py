@@ -177,6 +177,31 @@ def test_what_no_configuration_has_acts_as_in_fit(is_sent: bool) -> None:
         np.testing.assert_allclose(own, plain, atol=1e-5)
 
 
+class Block(layers.Layer):
+    """Like many layers in Keras's guides, it takes no name."""
+
+    def __init__(self, units: int) -> None:
+        super().__init__()
+        self.first, self.second = layers.Dense(units, "tanh"), layers.Dense(units)
+
+    def call(self, x: Any) -> Any:
+        return self.second(self.first(x))
+
+
+@pytest.mark.filterwarnings("error::UserWarning")
+def test_a_layer_that_keras_cannot_load_reaches_another_process_as_it_is() -> None:
+    wide, narrow = Block(5), Block(1)
+    model = keras.Sequential([keras.Input((3,)), wide, narrow])
+    wide.first.trainable = False
+    model.compile(keras.optimizers.SGD(0.1), "mse")
+    task = fl.keras_task(model, (X, Y), (X, Y))
+    there = unpack(memoryview(b"".join(pack(model, reducer_for(made(task))))))
+    assert [layer.name for layer in there.layers] == [wide.name, narrow.name]
+    for one in (model, there):
+        one.fit(X, Y, batch_size=40, epochs=3, shuffle=False, verbose=0)
+    np.testing.assert_equal(there.get_weights(), model.get_weights())
+
+
 class Lasso(keras.Loss):
     def __init__(self, model: Any) -> None:
         super().__init__()

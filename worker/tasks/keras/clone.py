@@ -161,10 +161,17 @@ def _copy_layer(layer: keras.Layer) -> keras.Layer:
             return _cloned(layer)
         if arguments is None:
             raise
-    twin = type(layer)(**arguments)
-    twin.name = layer.name
-    twin.dtype_policy = layer.dtype_policy
-    return twin
+    return new_layer(type(layer), arguments, layer.name, layer.dtype_policy)
+
+
+def new_layer(
+    kind: type, arguments: dict[str, Any], name: str, policy: keras.DTypePolicy
+) -> keras.Layer:
+    """Returns a layer whose class may take neither a name nor a dtype policy."""
+    layer = kind(**arguments)
+    layer.name = name
+    layer.dtype_policy = policy
+    return layer
 
 
 def _adapt(twin: keras.Model, model: keras.Model) -> None:
@@ -176,12 +183,16 @@ def _adapt(twin: keras.Model, model: keras.Model) -> None:
         if getattr(original, "lora_enabled", False) and not copy.lora_enabled:
             copy.enable_lora(original.lora_rank, lora_alpha=original.lora_alpha)
         _copy_table(copy, original)
-    for copy, original in pairs:  # outer layers first: each also sets its inner layers
-        if copy.trainable != original.trainable:
-            copy.trainable = original.trainable
+    set_trainable(twin, [part.trainable for part in parts_of_model(model)])
     for own, other in zip(twin.weights, model.weights, strict=True):
-        own.trainable = other.trainable
         own.assign(keras.ops.copy(other.value))  # TensorFlow copies only when one of them changes
+
+
+def set_trainable(model: keras.Model, flags: list[bool]) -> None:
+    """Freeze or thaw each of ``parts_of_model``. A layer also sets its parts, which come later."""
+    for part, trainable in zip(parts_of_model(model), flags, strict=True):
+        if part.trainable != trainable:
+            part.trainable = trainable
 
 
 def _copy_table(copy: keras.Layer, original: keras.Layer) -> None:
