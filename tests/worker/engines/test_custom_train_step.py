@@ -188,3 +188,19 @@ def test_mixup_moves_into_the_step(tmp_path: Path, no_warning: None) -> None:
     # Mixed inputs give this linear function only together with mixed targets.
     run = fl.run(task=task(Mixing, DATA), out=tmp_path / "step", epochs=100, **QUICK)
     np.testing.assert_allclose(run.model.get_weights()[0], 1, atol=0.01)
+
+
+def test_many_trainers_get_no_warning_about_their_traces(caplog: pytest.LogCaptureFixture) -> None:
+    class Own(Doubled):
+        def train_step(self, data: Any) -> dict[str, Any]:
+            return super().train_step(data)
+
+    class OwnTask(Doubling):
+        def model(self) -> keras.Model:
+            return Own()
+
+    plan = Plan.of(experiment_of(register_local_class(OwnTask)), "delta")
+    for _ in range(6):
+        trainer = make_trainer(plan)
+        trainer.train(trainer.initial(), Job("0", 0))
+    assert "retracing" not in caplog.text

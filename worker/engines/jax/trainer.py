@@ -347,15 +347,14 @@ class JaxTrainer(KerasTrainer):
         rows = StepLayout(*(a[0] for a in layout([indices[:count]], shape)))
         arrays = [weights[name] for name in self._spec]
         cut = len(self._parameters)
-        seeds = [np.asarray(v.value) for v in self._generators]
-        others = [*arrays[cut:], *seeds, *self._carried]
+        others = [*arrays[cut:], *self._first_seeds, *self._carried]
         run = self._compiled.evaluation(shape, part)
         found = run(arrays[:cut], others, *self._examples.used_by(rows, part, trains=False))
         return floats(jax.device_get(found))
 
     def _predictor(self, weights: Tensors) -> Callable[[Nested], Predicted]:
-        seeds = [np.asarray(v.value) for v in self._generators]
-        values = jax.device_put([*(weights[name] for name in self._spec), *seeds, *self._carried])
+        arrays = [weights[name] for name in self._spec]
+        values = jax.device_put([*arrays, *self._first_seeds, *self._carried])
 
         def predict(x: Nested) -> Predicted:
             # Each batch size needs its own program, so examples are repeated to reach few sizes.

@@ -24,6 +24,7 @@ from fluffle.schemas import Plan, Tensors, UserError
 from fluffle.worker.data.nested_arrays import targets_or_none
 from fluffle.worker.engines.tensorflow.epochs import order_of
 from fluffle.worker.engines.tensorflow.gpu import Gpu
+from fluffle.worker.engines.tensorflow.graph_function import graph_function
 from fluffle.worker.engines.tensorflow.optimizers import KerasOptimizer
 from fluffle.worker.engines.tensorflow.trainer import TensorFlowTrainer
 from fluffle.worker.keras_internals import trainable_when_built
@@ -119,11 +120,11 @@ class OwnStepTrainer(TensorFlowTrainer):
 
     @cached_property
     def _train_step(self) -> Graph:
-        return tf.function(self._model.train_step, autograph=False, reduce_retracing=True)
+        return graph_function(self._model.train_step, reduce_retracing=True)
 
     @cached_property
     def _test_step(self) -> Graph:
-        return tf.function(self._model.test_step, autograph=False, reduce_retracing=True)
+        return graph_function(self._model.test_step, reduce_retracing=True)
 
     def _compile(self) -> None:
         """Compile the model if ``model()`` has not compiled it."""

@@ -21,6 +21,7 @@ from fluffle.worker.data.batched_sources import batched
 from fluffle.worker.engines.tensorflow.batches import size_of
 from fluffle.worker.engines.tensorflow.gpu import HOST
 from fluffle.worker.engines.tensorflow.gpu_execution import GpuStep
+from fluffle.worker.engines.tensorflow.graph_function import graph_function
 from fluffle.worker.engines.tensorflow.step_counter import StepCounter
 from fluffle.worker.engines.tensorflow.trainer import TensorFlowTrainer
 from fluffle.worker.tasks.task import StreamedTask
@@ -102,17 +103,15 @@ class StreamingTrainer(TensorFlowTrainer):
                 spec = tf.type_spec_from_value(batches)
                 if spec not in loops:
                     adding = self._accumulating_step(step, batches.element_spec)
-                    loops[spec] = tf.function(
-                        partial(_epoch, adding, self._counter), autograph=False
-                    )
+                    loops[spec] = graph_function(partial(_epoch, adding, self._counter))
                 return loops[spec](batches)
 
             return run
 
-        finish = tf.function(optimizer.finish, autograph=False)
+        finish = graph_function(optimizer.finish)
         last = epoch(True)
         early = epoch(False) if self._gpu is None else last
-        return tf.function(begin, autograph=False), early, last, finish
+        return graph_function(begin), early, last, finish
 
     def _accumulating_step(self, step: Callable[[Nested], Tensor], spec: Nested) -> _Adding:
         """Returns a function that runs the step on the trainer's device.

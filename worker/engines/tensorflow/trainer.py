@@ -29,6 +29,7 @@ from fluffle.worker.engines.tensorflow.gpu_accuracy import keep_accuracy_on_gpu
 from fluffle.worker.engines.tensorflow.gpu_batches import batches_for
 from fluffle.worker.engines.tensorflow.gpu_execution import GpuExecution, xla_obstacle
 from fluffle.worker.engines.tensorflow.gradients import LossScaled, gradients_of
+from fluffle.worker.engines.tensorflow.graph_function import graph_function
 from fluffle.worker.engines.tensorflow.internals import call_unchecked
 from fluffle.worker.engines.tensorflow.micro_batches import accumulate_gradients
 from fluffle.worker.engines.tensorflow.schedules import LocalOptimizer
@@ -214,7 +215,7 @@ class TensorFlowTrainer(KerasTrainer):
         def predict(x: Nested) -> Predicted:
             return outputs_of(self.task, self._model, x)
 
-        return tf.function(predict, autograph=False, reduce_retracing=self._whole is None)
+        return graph_function(predict, reduce_retracing=self._whole is None)
 
     def _named(self, values: list[Any]) -> Tensors:
         """Returns the weights under the names that they have in messages."""
@@ -442,9 +443,9 @@ class TensorFlowTrainer(KerasTrainer):
         for variable, value in zip(self._weights, weights, strict=True):
             variable.assign(value)
         reset_recurrent_states(self._model)
-        if seeds is not None:
-            for i, generator in enumerate(self._generators):
-                generator.assign(tf.cast(seeds[i], generator.dtype))
+        seeds = self._first_seeds if seeds is None else seeds
+        for i, generator in enumerate(self._generators):
+            generator.assign(tf.cast(seeds[i], generator.dtype))
 
     def _loss(self, batch: Batch, training: bool) -> Any:
         """Returns the task's loss of a batch, and adds the batch to the metrics."""

@@ -53,6 +53,8 @@ class KerasTrainer(ModelTrainer):
         read_statistics(model)
         self._parameters = parameters_of(model)
         self._generators = generators_of(model)
+        #: Each evaluation begins with these, because a layer may also draw outside a training.
+        self._first_seeds = [np.array(generator.value) for generator in self._generators]
         self._whole = fixed_batch(model, plan.training.batch_size)
         self._micro = plan.training.micro_batch_size
         if self._micro:
@@ -97,6 +99,7 @@ class KerasTrainer(ModelTrainer):
         examples = [map_structure(np.asarray, half) for half in examples_of(self.task, part)]
         # The variables keep their values, because JAX's trainers do not own them.
         values = [(variable, whole[name]) for name, variable in weights_of(self._model).items()]
+        values += zip(self._generators, self._first_seeds, strict=True)
         results = []
         with keras.StatelessScope(values), count_steps(Steps()) as steps:
             for chosen in steps.of(batches_of(indices, self._whole)):
