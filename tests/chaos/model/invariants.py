@@ -277,6 +277,10 @@ class Watch:
             is_drawn = any(step.kind == "random_k" for step in steps)
             has_second = self._has("updates WHERE version = 1 AND position > 0")
             return is_drawn and message.base_version <= 1 and not has_second
+        if reason == "forged":  # an evaluator that comes late keeps its right to make version 0
+            is_of_site = message.worker in self._world.setting.experiment.residents
+            by_evaluator = self._has("updates WHERE version = 0 AND worker = 'evaluator'")
+            return message.sends == "initial" and is_of_site and by_evaluator
         if reason == "superseded":
             return self._keeps_state
         if reason == "repeated":

@@ -118,6 +118,10 @@ def test_a_state_is_kept_if_a_leader_ends_with_three_updates_of_its_client(seed:
     assert World(seed).run() == []
 
 
+def test_a_late_evaluator_makes_version_0_although_a_site_has_answered() -> None:
+    assert World(1425).run() == []
+
+
 @pytest.mark.parametrize("seed", [4727, 7313])
 def test_a_run_ends_if_a_client_always_fails_after_the_deadline_of_its_turn(seed: int) -> None:
     assert World(seed).run() == []
