@@ -575,8 +575,8 @@ def _cached_examples(task: Task, part: str) -> Examples:
         with ONE_AT_A_TIME:
             if part not in task._read:
                 with recorded_in(readings_of(task)):
-                    found = task._read.setdefault(part, _read_examples(task, part))
-                log_lines(description_of(found))
+                    task._read[part] = _read_examples(task, part)
+                log_lines(description_of(task._read[part]))
     return task._read[part]
 
 
