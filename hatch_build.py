@@ -4,8 +4,6 @@ An editable install finds the packages through links in ``src/fluffle``. A zip a
 with ``core.symlinks=false``, has a small text file in place of each link.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

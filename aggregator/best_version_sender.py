@@ -4,8 +4,6 @@ The best version is known only after the last one was measured. So the leader th
 last version once more, with the best one beside it.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 

@@ -2,8 +2,6 @@
 that lack them, and notes when one was lost. ``schemas.weights.client_states`` has the protocol.
 """
 
-from __future__ import annotations
-
 import logging
 import secrets
 from dataclasses import replace

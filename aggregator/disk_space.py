@@ -2,8 +2,6 @@
 update of each client.
 """
 
-from __future__ import annotations
-
 import math
 import shutil
 from dataclasses import dataclass

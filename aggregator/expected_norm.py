@@ -5,8 +5,6 @@ A client with more examples takes more steps, so its update may be longer. Steps
 directions add up to the root of their number, and steps in one direction to their number.
 """
 
-from __future__ import annotations
-
 import math
 import statistics
 from collections.abc import Callable, Iterable

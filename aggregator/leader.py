@@ -12,8 +12,6 @@ If a message was rejected only because of the time when it arrived (``OF_THEIR_T
 counts it, but the queue gets no copy.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Iterable, Sequence
@@ -134,7 +132,7 @@ class Leader:
             status,
             *observers,
         )
-        self._releases = OtherReleases(port, coordinator.run)
+        self._releases = OtherReleases(coordinator.run)
         self._replies = RejectionReplies(port, coordinator.run)
         self._intake = Intake(port, participants.senders, resumes=ledger.durable)
         self._states = StateService(coordinator, ledger, port, run.shared_state)

@@ -1,7 +1,5 @@
 """Collects what the leader hears of pooled workers, and writes it to the ledger in batches."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable

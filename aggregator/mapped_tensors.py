@@ -5,8 +5,6 @@ reads many such arrays calls ``have_read``, which gives these parts back. An arr
 its file is deleted. The file's disk space is free when its last array is gone.
 """
 
-from __future__ import annotations
-
 import logging
 import mmap
 import secrets

@@ -7,8 +7,6 @@ unacked updates is reached, the whole open buffer is saved. So this limit stays 
 models, too.
 """
 
-from __future__ import annotations
-
 import logging
 from dataclasses import replace
 from typing import NamedTuple

@@ -2,33 +2,24 @@
 
 Processes up to 0.9.0 compare no number, so the leader must stop them with what they do read. They
 cannot read a model that has a ``release``. Their workers pass every turn with the header
-``ONLY_FOR``, and end when they take a ``DISMISSAL``. So none of them holds or loses a turn. A
-dismissal is for any such worker, so it may end one that has sent nothing, and is never named here.
+``ONLY_FOR``, so none of them holds or loses a turn.
 """
-
-from __future__ import annotations
 
 import logging
 
 from fluffle.aggregator.observers.presence import MAX_REMEMBERED
-from fluffle.broker import AggregatorPort, Envelope
-from fluffle.broker.transport import DISMISSAL
+from fluffle.broker import Envelope
 from fluffle.schemas import RunStamp
 from fluffle.schemas.codec import one_line
-from fluffle.schemas.wire.headers import PASSED
-from fluffle.schemas.wire.protocol import UNNUMBERED, Mismatch
+from fluffle.schemas.wire.protocol import Mismatch
 
 _log = logging.getLogger(__name__)
-
-#: A worker that has just passed a turn takes the next message within so many seconds.
-_DISMISSAL_S = 10.0
 
 
 class OtherReleases:
     """The senders with another protocol that one leader has heard."""
 
-    def __init__(self, port: AggregatorPort, run: RunStamp) -> None:
-        self._port = port
+    def __init__(self, run: RunStamp) -> None:
         self._run = run
         self._named: set[tuple[str, Mismatch]] = set()
 
@@ -45,5 +36,3 @@ class OtherReleases:
         if (sender, mismatch) not in self._named and len(self._named) < MAX_REMEMBERED:
             self._named.add((sender, mismatch))
             _log.warning(mismatch.line("the aggregator", sender))
-        if mismatch.protocol == UNNUMBERED and PASSED in headers:
-            self._port.assign([DISMISSAL], _DISMISSAL_S)

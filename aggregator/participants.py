@@ -2,8 +2,6 @@
 the model: events, headers, and whom to believe.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import deque
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Tells a sender at once why its message was rejected, if the message has ``reply_to``."""
 
-from __future__ import annotations
-
 from fluffle.aggregator.coordinator.rejection_groups import OF_THEIR_TIME
 from fluffle.broker import AggregatorPort, Envelope
 from fluffle.schemas import RunStamp

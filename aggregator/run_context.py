@@ -2,8 +2,6 @@
 read these settings.
 """
 
-from __future__ import annotations
-
 import secrets
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Decides which user of the broker may send what."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterable
 

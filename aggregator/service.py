@@ -1,7 +1,5 @@
 """The aggregator service waits until it can lead, opens the run, and leads the run to its end."""
 
-from __future__ import annotations
-
 import logging
 import threading
 import time

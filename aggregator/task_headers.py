@@ -1,7 +1,5 @@
 """The headers with which a run names its task, so that other machines can refuse another one."""
 
-from __future__ import annotations
-
 import logging
 from dataclasses import replace
 from pathlib import Path

@@ -6,8 +6,6 @@ Prints the client updates per second, with one warm trainer for each thread. Wit
 engine trains this many clients in one step.
 """
 
-from __future__ import annotations
-
 import sys
 import time
 from collections.abc import Callable

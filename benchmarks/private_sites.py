@@ -1,7 +1,5 @@
 """Starts the sites of a study in the current folder, on a private RabbitMQ."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

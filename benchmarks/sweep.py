@@ -1,7 +1,5 @@
 """Makes many runs under the virtual clock with ``fl.sweep``. Other benchmarks use this module."""
 
-from __future__ import annotations
-
 import json
 import os
 import tempfile

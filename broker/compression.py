@@ -5,8 +5,6 @@ fourth byte goes into one *plane*, and Zstandard codes each plane with its own s
 keeps about two thirds of its size. A model gains as much only as its difference to the one before.
 """
 
-from __future__ import annotations
-
 import numpy as np
 
 from fluffle.base.sizes import MIB

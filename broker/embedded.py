@@ -5,8 +5,6 @@ polling. Timeouts are in real time, but the expiry of turns uses the broker's ``
 be that of a simulation.
 """
 
-from __future__ import annotations
-
 import copy
 import dataclasses
 import itertools

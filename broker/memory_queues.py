@@ -4,8 +4,6 @@ keeps only the newest model.
 The queues have no locks of their own, because the embedded broker's condition protects their data.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 from collections import deque

@@ -8,8 +8,6 @@ The standard variables configure the target (``OTEL_EXPORTER_OTLP_…``), the sh
 (``OTEL_TRACES_SAMPLER``) and the name (``OTEL_SERVICE_NAME``).
 """
 
-from __future__ import annotations
-
 import logging
 import secrets
 import threading

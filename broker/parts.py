@@ -61,8 +61,6 @@ Parts have no hash, because AMQP channels preserve bytes and their order. Names,
 sizes identify the parts of a message.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import mmap
 import os

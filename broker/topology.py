@@ -10,8 +10,6 @@ Messages that must not be lost are persistent and mandatory, and the broker conf
 property ``user_id`` names the sender.
 """
 
-from __future__ import annotations
-
 import re
 import secrets
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Turns tracing on if OpenTelemetry's environment variables ask for it."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager

@@ -12,8 +12,6 @@ Headers are not trusted: an invalid ``traceparent`` is ignored, and no decision 
 headers.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, Self
 

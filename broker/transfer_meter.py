@@ -1,7 +1,5 @@
 """Measures the progress and the speed of a transfer."""
 
-from __future__ import annotations
-
 import time
 from collections import deque
 

@@ -11,8 +11,6 @@ The transport moves bytes. The transport reads only the headers of an envelope, 
 newest model (``fluffle.schemas.messages.model_order``).
 """
 
-from __future__ import annotations
-
 import dataclasses
 import hashlib
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -21,10 +19,7 @@ from functools import cached_property
 from pathlib import Path
 from typing import Protocol
 
-import msgpack
-
 from fluffle.schemas import (
-    SCHEMA_VERSION,
     DecodeError,
     Event,
     GlobalModel,
@@ -167,10 +162,6 @@ def refusal_of(envelope: Envelope, worker: str) -> Envelope | None:
     why = envelope.mismatch.line("it", "the aggregator")
     event = Event(run=run, kind="unable", worker=worker, reason=why)
     return Envelope.of(event, {REFUSES_PROTOCOL: 1, **RefusalCode.NOT_READY.headers()})
-
-
-#: If a worker up to 0.9.0 finds this among the turns, it ends, and asks its user for an upgrade.
-DISMISSAL = Envelope(msgpack.packb({"schema": SCHEMA_VERSION + 1}), "dismissal")
 
 
 @dataclass(frozen=True, slots=True, eq=False)

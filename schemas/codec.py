@@ -19,8 +19,6 @@ memory besides the received bytes.
 The decoder limits sizes, counts and nesting, and pydantic validates the fields.
 """
 
-from __future__ import annotations
-
 import math
 import threading
 from collections.abc import Iterator, Mapping

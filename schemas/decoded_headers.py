@@ -5,8 +5,6 @@ A number is None if its header is missing or holds no number.
 A received model is handed on together with its decoded headers.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Self

@@ -1,7 +1,5 @@
 """Completes the fields of a message from a client that is not Fluffle (docs/protocol.md)."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -5,8 +5,6 @@ module writes the old default into the experiment. A run is therefore verified, 
 resumed by the rules with which the run began.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Reads an experiment: adds defaults, checks its tables, and removes keys without an effect."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Mapping
 from typing import Any, Self

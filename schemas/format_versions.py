@@ -7,8 +7,6 @@ their keys are checked by name, and no key ever gets a new meaning. ``fluffle.sc
 reads the experiments in earlier ledgers.
 """
 
-from __future__ import annotations
-
 #: The format of messages, weights files and kept updates. The field ``schema`` of each message and
 #: file contains this number.
 MESSAGES = 1

@@ -9,8 +9,6 @@ says why the run has stalled. They differ in the shortest timeout, because a nee
 less than a needless end of a wait. All times are in seconds.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 #: A worker or site first reports a training after this time.

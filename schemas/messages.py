@@ -4,8 +4,6 @@ A turn may carry its own arrays, base weights, amount of work and submodel. At t
 ``Train.base`` joins them with the model.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections.abc import Mapping, Sequence

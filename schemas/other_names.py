@@ -3,14 +3,12 @@
 Errors suggest these counterparts. None is applied, because few have exactly the same meaning.
 """
 
-from __future__ import annotations
-
-import inspect
 from collections.abc import Callable, Collection
 from functools import wraps
 
 from fluffle.base.errors import UserError, closest_name
 from fluffle.base.list_arguments import as_lists
+from fluffle.base.signatures import signature_of
 from fluffle.schemas.experiment import Experiment
 
 #: A counterpart -> the other words for it. A counterpart is an ``argument=``, which counts only in
@@ -179,7 +177,7 @@ def explains_arguments[**P, T](function: Callable[P, T]) -> Callable[P, T]:
     """Decorates a public function, so that it names the counterpart of an unknown argument, and
     takes no dict for a list.
     """
-    signature = inspect.signature(function)
+    signature = signature_of(function)
     known = [name for name in signature.parameters if name not in ("self", "cls")]
 
     @wraps(function)

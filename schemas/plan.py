@@ -1,7 +1,5 @@
 """The plan: the part of an experiment that is sent with a model."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Annotated, Literal
 

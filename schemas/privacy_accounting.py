@@ -6,8 +6,6 @@ a Poisson sample. Everything else in an update is computed from these. Neighbour
 all rows of one patient, who is added or removed.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import Counter
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """An experiment's name is text. Folders, ids and messages get a safe form of it."""
 
-from __future__ import annotations
-
 import re
 import unicodedata
 import zlib

@@ -29,8 +29,6 @@ All cryptography is from the library ``cryptography``. Fluffle itself defines on
 bytes in a seal.
 """
 
-from __future__ import annotations
-
 import hashlib
 import hmac
 import os

@@ -1,7 +1,5 @@
 """The tables of the experiment file. The larger ones are in ``tables``."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from typing import Annotated, Literal, get_args

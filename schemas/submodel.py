@@ -5,8 +5,6 @@ tensor, the JSON has a list of axes, and for each axis a list of runs, ``[start,
 repeats the text, so a restarted aggregator and a replay know where its values belong.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import zlib

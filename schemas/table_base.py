@@ -1,7 +1,5 @@
 """The base class of all tables in an experiment file, and the conditions of their keys."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Annotated, Any, ClassVar

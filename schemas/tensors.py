@@ -7,8 +7,6 @@ The aggregator averages the non-trainable weights that are floating-point number
 have no effect on non-trainable weights. Strategies may add groups.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections.abc import Mapping, Sequence

@@ -5,8 +5,6 @@ can set some values of these manifests.
 Kustomize.
 """
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

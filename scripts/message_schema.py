@@ -1,7 +1,5 @@
 """The JSON Schema of the messages that docs/protocol.md describes, made from their models."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

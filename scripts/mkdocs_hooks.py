@@ -9,8 +9,6 @@ The reader's browser draws the diagrams (mermaid). The site contains the script 
 can get it; otherwise, the theme loads it from a public server.
 """
 
-from __future__ import annotations
-
 import logging
 import posixpath
 import re

@@ -2,8 +2,6 @@
 ``examples/reference``.
 """
 
-from __future__ import annotations
-
 import ast
 import dataclasses
 import inspect

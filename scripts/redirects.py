@@ -5,8 +5,6 @@ script in the page looks it up. For a page that was removed, the site gets one w
 and a link.
 """
 
-from __future__ import annotations
-
 import json
 import posixpath
 from pathlib import Path

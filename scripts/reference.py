@@ -5,8 +5,6 @@
 writes ``messages.schema.json``.
 """
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass

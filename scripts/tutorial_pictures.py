@@ -6,8 +6,6 @@
 The steps print their results, so that you can compare the pages with them.
 """
 
-from __future__ import annotations
-
 import io
 import shutil
 import subprocess

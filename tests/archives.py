@@ -1,7 +1,5 @@
 """Unpacks what earlier releases have left."""
 
-from __future__ import annotations
-
 import tarfile
 from pathlib import Path
 

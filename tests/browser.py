@@ -1,7 +1,5 @@
 """A real browser, by the WebDriver protocol of chromedriver: no client library is needed."""
 
-from __future__ import annotations
-
 import base64
 import json
 import re

@@ -1,7 +1,5 @@
 """Runs ``fluffle …`` in the test's process."""
 
-from __future__ import annotations
-
 from typer.testing import CliRunner
 
 from fluffle.commands.app import app

@@ -3,8 +3,6 @@
 Importing TensorFlow or PyTorch takes seconds, in each process of pytest.
 """
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

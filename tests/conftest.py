@@ -1,7 +1,5 @@
 """Fixtures for all packages: a RabbitMQ server for the session, and a federation for each test."""
 
-from __future__ import annotations
-
 import gc
 import logging
 import os

@@ -1,7 +1,5 @@
 """A small HTTP proxy that knows CONNECT (RFC 9110), as firewalls have them."""
 
-from __future__ import annotations
-
 import base64
 import socket
 import threading

@@ -1,7 +1,5 @@
 """The documentation's pages and code blocks, for tests that run them."""
 
-from __future__ import annotations
-
 import re
 import sys
 from functools import cache

@@ -4,8 +4,6 @@ They are real processes, with their own pid, memory and files, and can be killed
 import TensorFlow again, which takes most of the time of a short run.
 """
 
-from __future__ import annotations
-
 import os
 import runpy
 import signal

@@ -1,7 +1,5 @@
 """Keeps the library ``datasets`` off the network."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """What a machine may lack, and the last line of ``make test``, which says what was left out."""
 
-from __future__ import annotations
-
 from collections import Counter
 from enum import StrEnum
 

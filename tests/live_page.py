@@ -1,7 +1,5 @@
 """Fixtures and helpers for reading the live page in a real browser."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """A private server for tests, with a ``rabbitmqctl`` process that keeps running."""
 
-from __future__ import annotations
-
 import subprocess
 import time
 from functools import cached_property

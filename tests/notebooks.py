@@ -1,7 +1,5 @@
 """Notebooks, executed as Jupyter does it: a kernel of their own, cell after cell."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

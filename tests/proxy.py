@@ -1,7 +1,5 @@
 """A network that fails on demand: a TCP proxy on loopback between our side and the broker."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import socket

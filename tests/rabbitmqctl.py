@@ -4,8 +4,6 @@ Each start of ``rabbitmqctl`` costs a second of CPU, a command in a machine that
 milliseconds. ``python tests/rabbitmqctl.py PORT add_user …`` is that command for scripts.
 """
 
-from __future__ import annotations
-
 import os
 import shlex
 import socket

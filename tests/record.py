@@ -4,8 +4,6 @@
 skips`` fails if a skipped test has run in no other stage of CI, unless ``skips.toml`` names it.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import secrets

@@ -1,7 +1,5 @@
 """Run folders whose every number is known, written by the ledger that writes the real ones."""
 
-from __future__ import annotations
-
 import json
 import time
 from pathlib import Path

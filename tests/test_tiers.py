@@ -1,7 +1,5 @@
 """Marks alone decide which tests run, and CI does not pass if a skip is not in its list."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """A task in NumPy that trains in no time: softmax regression on three clouds of points."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """An SSH tunnel to a page, as a person opens it with ``ssh -N -L``: a real ssh and a real sshd."""
 
-from __future__ import annotations
-
 import socket
 import subprocess
 from collections.abc import Iterator

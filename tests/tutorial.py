@@ -1,7 +1,5 @@
 """A reader of docs/tutorial, for its tests and for scripts/tutorial_pictures.py."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

@@ -1,7 +1,5 @@
 """A broker's URL with another user or another port in it."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from urllib.parse import urlsplit
 

@@ -3,8 +3,6 @@
 This module does not import Keras.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager

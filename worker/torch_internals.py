@@ -1,7 +1,5 @@
 """Every private name of PyTorch that Fluffle uses. A new release of PyTorch may change them."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from contextlib import nullcontext

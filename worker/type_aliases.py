@@ -4,8 +4,6 @@ These values have several possible types, or come from libraries without type in
 checker accepts anything for these names. They tell readers what a function takes and returns.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 #: Inputs or targets of a model: an array or a tensor, or a dict, list or tuple of them. The first

@@ -5,8 +5,6 @@ kind of message has a list of checks. A check has a reason, and a function that 
 message must be rejected. The first such check gives the reason for the rejection.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Sequence

@@ -8,8 +8,6 @@ Work that kills its worker's process gets only a few tries. A lost connection, m
 is no such crash. A worker whose GPU has stopped counts as killed, and starts afresh.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 

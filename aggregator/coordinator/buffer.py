@@ -8,8 +8,6 @@ If a strategy only adds up the updates, it gets several updates in one call, in 
 arrival. While updates wait for this call, they need at most ``_TOGETHER_BYTES`` of memory.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 

@@ -1,7 +1,5 @@
 """The selector applies the run's selection to the available clients."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Container, Iterable, Sequence
 
 import numpy as np

@@ -10,8 +10,6 @@ With ``privacy.sampling``, a secret decides for each client whether it is in the
 are not replaced. The version is made when every turn was answered, has failed or has timed out.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable
 from typing import ClassVar
 

@@ -1,7 +1,5 @@
 """Issues turns in concurrent mode, in which a turn outlives the version of its issue."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container
 
 from fluffle.aggregator.coordinator.turns import Turns

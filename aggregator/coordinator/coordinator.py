@@ -42,8 +42,6 @@ SaveBuffer stores all held updates. ``Finish`` stores the remaining updates as u
 the first client of a run can be rejected after it was held (``RejectBuffer``).
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain

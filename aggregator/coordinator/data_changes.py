@@ -5,8 +5,6 @@ learnt from other rows, or were measured on others. So the search for the best v
 ``patience`` begin again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 from fluffle.aggregator.coordinator.effects import RecordNewData, ResumeState, UpdateRecord

@@ -10,8 +10,6 @@ If you change which worker trains a turn, extend the oracles ``all_orders_of_wor
 ``machine_histories.py`` in ``tests/aggregator``.
 """
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass

@@ -12,8 +12,6 @@ Such an update moves the model away from the other sites. So all may then send t
 longest update that has recently counted, up to the last of these limits.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 
 from fluffle.aggregator.coordinator.buffer import Buffer

@@ -10,8 +10,6 @@ second evaluator changes nothing. If the yardstick changes, for example because 
 to share its metrics, earlier results no longer count. The same holds after a change of the data.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 
 from fluffle.aggregator.strategies.evaluation_score import decision_metrics, score_of

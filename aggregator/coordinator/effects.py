@@ -1,7 +1,5 @@
 """Effects are requests from the coordinator to the leader, which carries them out in order."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Self

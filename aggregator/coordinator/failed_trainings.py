@@ -5,8 +5,6 @@ A training has *failed* here if it has reported an error, or if its update was r
 in ``OF_THE_TRAINING``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from fluffle.base.checkpoint_fields import saved_fields

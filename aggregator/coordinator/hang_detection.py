@@ -1,7 +1,5 @@
 """Follows the pauses that clients report, and applies ``schemas.hang_timeout`` to each client."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass

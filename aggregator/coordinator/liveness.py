@@ -6,8 +6,6 @@ report, update or new start brings it back. A site that never reports cannot pro
 it gets twice the time that its last answer took.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container
 from math import inf
 

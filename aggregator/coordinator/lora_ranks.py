@@ -5,8 +5,6 @@ The strategy gets whole updates, in which all other values are unchanged. So it 
 nothing about ranks.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from functools import cache

@@ -5,8 +5,6 @@ over the deltas. If clients send weights, the length is measured over the differ
 update's values and the model's values.
 """
 
-from __future__ import annotations
-
 from math import isfinite, sqrt
 from typing import Any
 

@@ -18,8 +18,6 @@ of a run, there is little to compare with. An extremely large update can enter v
 version has only one client, if you use your own strategy, or with ``aggregation.deterministic``.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from math import inf, sqrt

@@ -1,7 +1,5 @@
 """Says why no further version is possible, and what people can do about it."""
 
-from __future__ import annotations
-
 from fluffle.aggregator.coordinator.failed_trainings import required_updates
 from fluffle.aggregator.coordinator.roster import Roster
 from fluffle.schemas import Experiment

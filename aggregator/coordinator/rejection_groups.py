@@ -1,7 +1,5 @@
 """Groups the reasons why the aggregator rejects a message."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 #: The ledger stores such an update among the rejected ones, but every healthy run may have some. So

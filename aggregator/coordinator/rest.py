@@ -8,8 +8,6 @@ It goes on when a site has new data, or is new itself. A client that names no ed
 cannot say so while it is idle. With such a client, a rest lasts only ``LOOK_S``.
 """
 
-from __future__ import annotations
-
 from math import fsum, inf
 
 from fluffle.aggregator.coordinator.effects import UpdateRecord

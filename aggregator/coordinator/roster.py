@@ -19,8 +19,6 @@ quarantined a pooled client whose turn has ended while it hung. Another turn cou
 =========== ========================================================================================
 """
 
-from __future__ import annotations
-
 from collections import ChainMap
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass

@@ -12,8 +12,6 @@ Any other turn is awaited only for ``PATIENCE`` times its client's usual duratio
 If you change a rule, extend the oracle in ``tests/aggregator/coordinator/test_rounds.py``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from math import inf, nextafter
 from statistics import median

@@ -1,7 +1,5 @@
 """The state of a run that all parts of the coordinator share."""
 
-from __future__ import annotations
-
 from typing import Literal
 
 from fluffle.aggregator.coordinator.buffer import Buffer

@@ -3,8 +3,6 @@
 If a task names no ``features=``, each site takes the columns of its own file, and reports them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 
 from fluffle.schemas.codec import one_line

@@ -16,8 +16,6 @@ AUC of all examples is there only if every site in the mean has sent bins of its
 A metric gets a mean if more than half of the sites that share results send it.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Container, Mapping, Sequence
 from itertools import islice

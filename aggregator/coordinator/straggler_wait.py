@@ -12,8 +12,6 @@ its next turn. So this is the allowance, and a much smaller share is enough.
 The size of a site is unknown until its first update, so until then it can hold others up alone.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable, Mapping
 

@@ -5,8 +5,6 @@ whether it is due. The two computations must be exactly the same. With a roundin
 that is due could look as if it were not due. A virtual clock would then call this timer forever.
 """
 
-from __future__ import annotations
-
 from fluffle.base.checkpoint_fields import saved_fields
 from fluffle.schemas import Experiment
 

@@ -5,8 +5,6 @@ is the number of examples. As clients move between workers, both are fitted to t
 logarithms and with Kaczmarz's method. The rest of a turn, mostly transfers, is its *overhead*.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Decides what each new turn carries: the strategy's order, and the client's LoRA rank."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import cache, partial
 

@@ -5,8 +5,6 @@ turn is either *reported*, or *unseen*: in the queue, in a short training, or lo
 only from the last moment at which it may have waited for a worker.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from math import inf
 from typing import Literal, NamedTuple

@@ -16,8 +16,6 @@ first turns. Late answers are measured, too, so slow clients increase the value.
 stored. So after a restart, the value is LONGEST_TURN_S again.
 """
 
-from __future__ import annotations
-
 from collections import deque
 
 from fluffle.base.checkpoint_fields import saved_fields

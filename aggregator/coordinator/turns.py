@@ -15,8 +15,6 @@ Only a client that is free in the ``Roster`` gets a turn. One that has failed, o
 that ``dp_sgd.trainings`` allows is never free again.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Container, Iterable, Iterator
 from math import inf

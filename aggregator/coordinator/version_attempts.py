@@ -1,7 +1,5 @@
 """Decides when the present version is published again, and when sites train it again."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 #: After this number of deadlines without a new version, the sites are asked to train again, even if

@@ -16,8 +16,6 @@ The coordinator itself handles a strategy's ``due_at``, and the end of a secretl
 If you change a rule, extend the oracle in ``tests/aggregator/all_orders.py``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from math import inf

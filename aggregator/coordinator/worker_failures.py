@@ -8,8 +8,6 @@ The work queue may give a retry to a worker that has already tried the turn, or 
 a worker *passes*, and the turn is sent again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from fluffle.aggregator.coordinator.dispatcher import Dispatcher

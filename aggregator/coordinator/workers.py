@@ -6,8 +6,6 @@ comes, it is *missing*. A blamed worker *backs off*: it takes no turns for a whi
 is too slow for a round *sits it out* in the same way.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Mapping
 from dataclasses import dataclass, field
 from math import ceil, inf

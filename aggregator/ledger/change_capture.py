@@ -1,7 +1,5 @@
 """Records a leader's changes to its run folder, so that other hosts can repeat them."""
 
-from __future__ import annotations
-
 import re
 import sqlite3
 from collections.abc import Iterable

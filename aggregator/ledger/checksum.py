@@ -14,8 +14,6 @@ release, which makes no seals, has changed the ledger. ``ledger.sha256`` has the
 ``sha256sum --check``, with the epoch in a comment.
 """
 
-from __future__ import annotations
-
 import hashlib
 import sqlite3
 from contextlib import closing, suppress

@@ -1,7 +1,5 @@
 """A run's ``clients.json``, which has the clients' names and results."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from pathlib import Path

@@ -5,8 +5,6 @@ Each state is a file among the weights, so it has a hash, is replicated, and is 
 transaction that records its update. The table ``client_states`` names the files.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Collection, Mapping
 

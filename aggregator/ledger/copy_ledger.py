@@ -1,7 +1,5 @@
 """Copies a ledger in a consistent state, even while an aggregator writes to it."""
 
-from __future__ import annotations
-
 import sqlite3
 from contextlib import closing
 from pathlib import Path

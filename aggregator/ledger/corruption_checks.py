@@ -5,8 +5,6 @@ A flipped bit, a person or another program can put any value in any place. Code 
 invalid value may fail with any error. Fluffle searches the ledger for damage only after an error.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import sqlite3

@@ -3,8 +3,6 @@
 If another leader has begun a new epoch, all transactions of the old leader fail (``StaleLeader``).
 """
 
-from __future__ import annotations
-
 import logging
 import sqlite3
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Makes durable and private run folders, and explains errors of the disk to the user."""
 
-from __future__ import annotations
-
 import errno
 import sqlite3
 from collections.abc import Iterator

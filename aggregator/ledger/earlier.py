@@ -1,7 +1,5 @@
 """Continues and replays runs that earlier releases began. ``schema`` migrates their tables."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Mapping
 from contextlib import closing

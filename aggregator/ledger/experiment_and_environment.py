@@ -7,8 +7,6 @@ change. Each entry also lists the devices on which workers trained. The ledger r
 ``numeric_platform``. ``.inputs.json`` lists the files that no export may replace.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import platform

@@ -1,7 +1,5 @@
 """The names of all that Fluffle writes into the folder of a run or a sweep, as patterns."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -4,8 +4,6 @@ The lock is shared, because a standby must be able to replace a leader that is f
 of POSIX, which ends with its process, and which a forked child does not inherit.
 """
 
-from __future__ import annotations
-
 import fcntl
 from collections.abc import Iterator
 from contextlib import contextmanager

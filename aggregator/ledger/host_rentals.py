@@ -4,8 +4,6 @@ and with what the host has trained.
 This is a file beside the ledger, because a host costs money before a ledger exists.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path

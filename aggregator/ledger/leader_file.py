@@ -5,8 +5,6 @@ puts its own file in place of the last one, so nobody waits for a lock, and a re
 is frozen does not count. Only displays read the file. ``folder_lock`` keeps leaders apart.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 from contextlib import suppress

@@ -4,8 +4,6 @@ Both tables are optional, and no version depends on them. Times are in seconds s
 machine is also paid for while the run's clock stands still.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Collection
 from dataclasses import astuple, dataclass

@@ -6,8 +6,6 @@ missing if the ledger comes from an older copy than the other files. If a run co
 newest versions, it would silently replace them.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from pathlib import Path

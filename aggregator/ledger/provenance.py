@@ -11,8 +11,6 @@ Comments, empty lines and line ends do not count as changes. ``docs/results.md``
 that are not noticed.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 from contextlib import suppress

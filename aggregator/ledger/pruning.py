@@ -8,8 +8,6 @@ The totals of updates, bytes, rejections and failures stay right. No epsilon dep
 rows, because a run that has one cannot be endless.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from collections import Counter
 

@@ -1,7 +1,5 @@
 """Reads a ledger, for summaries, reports and ``fluffle verify``. Changes nothing."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import sqlite3

@@ -6,8 +6,6 @@ a key, the key has a default. A new release may change this default. A resumed r
 defaults, and logs a line for each.
 """
 
-from __future__ import annotations
-
 import logging
 
 from fluffle.aggregator.ledger.earlier import (

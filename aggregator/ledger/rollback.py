@@ -9,8 +9,6 @@ old run as it is. The new folder has the old weights and their origin::
 An aggregator that is started in this folder makes version 0 from these weights.
 """
 
-from __future__ import annotations
-
 import logging
 from pathlib import Path
 

@@ -5,8 +5,6 @@ The distances between these versions double with their age: a run at version 1,0
 sites joined.
 """
 
-from __future__ import annotations
-
 from fluffle.aggregator.ledger.facts.sites import first_versions
 from fluffle.aggregator.ledger.reader import LedgerReader
 from fluffle.base.sizes import MIB

@@ -10,8 +10,6 @@ take a restart for it. Two more facts decide on the run's *lapse*, which display
     is gone                 interrupted      interrupted
 """
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 from typing import Literal, NamedTuple

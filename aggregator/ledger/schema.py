@@ -10,8 +10,6 @@ files in which the strategy had stored each client's arrays at the last version.
 ``PRAGMA user_version`` is the number of ``MIGRATIONS`` that were applied to a ledger.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from pathlib import Path
 

@@ -4,8 +4,6 @@ The tables ``site_results`` and ``site_bins`` are optional. Means over sites are
 ``evaluations``, as long as no evaluator measures the run.
 """
 
-from __future__ import annotations
-
 import json
 import sqlite3
 from collections.abc import Iterable, Mapping

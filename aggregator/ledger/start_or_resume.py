@@ -1,7 +1,5 @@
 """Begins or resumes a run, and begins an epoch as the run's leader."""
 
-from __future__ import annotations
-
 import json
 import time
 from pathlib import Path

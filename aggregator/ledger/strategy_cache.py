@@ -10,8 +10,6 @@ this file have no prefix. So the file to which an update was spilled on arrival 
 open buffer and then the cache, and the update is written only once.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 
 from fluffle.aggregator.ledger.weights_store import WeightsStore

@@ -1,7 +1,5 @@
 """The summary of a run, from its ledger."""
 
-from __future__ import annotations
-
 import json
 from contextlib import closing
 from dataclasses import asdict

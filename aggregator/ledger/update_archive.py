@@ -8,8 +8,6 @@ successor never write to the same file. A segment is a sequence of msgpack maps,
 reader can read.
 """
 
-from __future__ import annotations
-
 import hashlib
 from contextlib import suppress
 from pathlib import Path

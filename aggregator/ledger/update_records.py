@@ -4,8 +4,6 @@ The table ``updates`` has a column for each required fact (``schemas.wire.update
 ``optional_facts`` has the other facts as JSON.
 """
 
-from __future__ import annotations
-
 import json
 import sqlite3
 from collections.abc import Mapping, Sequence

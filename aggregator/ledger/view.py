@@ -4,8 +4,6 @@
 page and metrics only format these facts.
 """
 
-from __future__ import annotations
-
 import json
 import sqlite3
 from collections.abc import Iterator, Mapping, Sequence

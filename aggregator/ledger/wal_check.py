@@ -12,8 +12,6 @@ The two cases can be distinguished. A transaction begins only after the previous
 durable. So if more frames follow a complete transaction, the whole transaction was durable.
 """
 
-from __future__ import annotations
-
 import struct
 from functools import cache
 from pathlib import Path

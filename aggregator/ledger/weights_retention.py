@@ -6,8 +6,6 @@ ledger keeps these weights until the result arrives. An announcement takes time,
 versions without an evaluation stay as well.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 

@@ -6,8 +6,6 @@ written and fsynced before the transaction that names their files. ``schema`` de
 ``reader`` reads them, ``database`` has the transactions.
 """
 
-from __future__ import annotations
-
 import json
 import time
 from collections import Counter

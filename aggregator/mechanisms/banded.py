@@ -13,8 +13,6 @@ combines two of these updates. So the updates cost no more privacy than with ind
 the models become less noisy, because the noise of each version cancels most of the earlier noise.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import numpy as np

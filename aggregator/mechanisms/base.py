@@ -9,8 +9,6 @@ a mechanism defines only its first column c. The accounting is correct for every
 plain Gaussian mechanism.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Protocol
 

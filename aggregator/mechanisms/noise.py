@@ -6,8 +6,6 @@ any of these numbers, even if all other numbers are known. Random generators for
 guarantee this secrecy.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 from collections.abc import Callable

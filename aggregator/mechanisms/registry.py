@@ -1,7 +1,5 @@
 """Fluffle's own mechanisms by name, and the noise of an experiment."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from math import sqrt
 from pathlib import Path

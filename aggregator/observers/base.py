@@ -5,8 +5,6 @@ published. No decision depends on observers. To add an observer, write a subclas
 ``Leader`` or pass it to the service.
 """
 
-from __future__ import annotations
-
 from fluffle.aggregator.coordinator.effects import Effect
 
 

@@ -1,7 +1,5 @@
 """Notices that an evaluation is overdue, so that displays can name a missing evaluator."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from math import inf
 

@@ -5,8 +5,6 @@ displays. The run does not depend on the summaries: a failed write or a missing 
 delay the run.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 import time

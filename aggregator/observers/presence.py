@@ -3,8 +3,6 @@
 Events may be lost or false. So this module only informs people.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import time

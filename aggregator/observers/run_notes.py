@@ -1,7 +1,5 @@
 """Logs what a run waits for at its beginning and end, and which evaluations decide in it."""
 
-from __future__ import annotations
-
 import logging
 
 from fluffle.aggregator.coordinator.coordinator import Coordinator

@@ -3,8 +3,6 @@
 Workers transfer beside their trainings, so ``ledger/facts/link_limit.py`` judges their links.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Container
 from dataclasses import dataclass

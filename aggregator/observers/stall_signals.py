@@ -1,7 +1,5 @@
 """Notices what slows a run down: trainings that fail, sites that are silent, and a busy leader."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable
 

@@ -15,8 +15,6 @@ When the span ``turn`` ends, its ``disposition`` says what became of the turn:
 A later answer to the same turn joins the same trace.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass

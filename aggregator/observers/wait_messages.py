@@ -1,7 +1,5 @@
 """Says for whom a version waits, why and until when, and without which sites a run goes on."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Collection
 from itertools import islice

@@ -6,8 +6,6 @@ as msgpack, and sent in one or several messages. Files are also sent in parts. T
 contains the hash of its bytes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path

@@ -2,8 +2,6 @@
 broker's log, and this module applies them.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

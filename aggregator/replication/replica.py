@@ -33,8 +33,6 @@ previous copy. A log belongs to one run at a time. A run's name is the name of i
 aggregator can begin another run in the log only after the first run has ended.
 """
 
-from __future__ import annotations
-
 import fcntl
 import logging
 import os

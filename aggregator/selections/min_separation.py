@@ -10,8 +10,6 @@ without being chosen. Updates that break the rule are rejected (``too_soon``). W
 counts at most once in a version.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from dataclasses import replace
 

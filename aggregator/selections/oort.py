@@ -23,8 +23,6 @@ random, and is right on average. Unlike Fluffle, the authors' program also scale
 T from percentiles, and no longer selects clients that were selected often.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from typing import Annotated

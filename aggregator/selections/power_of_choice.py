@@ -11,8 +11,6 @@ is unknown before the client's first update. Until then, the client is drawn as 
 number of examples.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 

@@ -1,7 +1,5 @@
 """Fluffle's own selections by name, and the selection of an experiment."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Chooses every available client with the same probability."""
 
-from __future__ import annotations
-
 import hashlib
 import math
 import struct

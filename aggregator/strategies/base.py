@@ -16,8 +16,6 @@ arguments. ``accept`` may change the arrays in the state that it receives, becau
 uses them. ``fluffle.aggregator.strategies.extras`` describes further, optional methods.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Literal, Protocol, runtime_checkable

@@ -4,8 +4,6 @@ To add a strategy, write a module in ``methods`` that defines a subclass of ``Pa
 strategy's name.
 """
 
-from __future__ import annotations
-
 import inspect
 import pkgutil
 from collections.abc import Iterator, Mapping

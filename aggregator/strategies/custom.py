@@ -4,8 +4,6 @@ The class gets ``[aggregation.parameters]`` as keyword arguments. If the strateg
 returns a wrong result, the run ends with one line for the strategy's author.
 """
 
-from __future__ import annotations
-
 import inspect
 import logging
 import math

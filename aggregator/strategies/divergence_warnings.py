@@ -4,8 +4,6 @@ Clients that start from the same version send deltas that lead to about the same
 updates fill several buffers, a strategy with fixed steps adds up several steps to this point.
 """
 
-from __future__ import annotations
-
 import logging
 
 from fluffle.schemas import Experiment

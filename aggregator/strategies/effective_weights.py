@@ -3,8 +3,6 @@
 The estimate needs no tensors, so it leaves out what a strategy decides by them, such as clipping.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Sequence
 from itertools import groupby

@@ -1,7 +1,5 @@
 """The score of an evaluation, for comparing versions."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from fluffle.schemas.messages import VALIDATION

@@ -21,8 +21,6 @@ A write into the state is an error. Only in ``broadcast``, it gives one warning 
 resumed run or a replay does not have the change.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path

@@ -4,8 +4,6 @@ A strategy may drop an array on purpose. So an array counts as lost only if ``ne
 left it behind, or if the strategy has returned no other array of its group.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
@@ -39,8 +37,6 @@ class StepWatch:
 
     def __init__(self, step_name: str) -> None:
         self._step_name = step_name
-        #: Whether a step has copied arrays of ``cache/`` that ``next_version`` had kept anyway.
-        self._copies_cache = False
         self._last: _Call | None = None
         self._has_warned = False
 
@@ -51,39 +47,13 @@ class StepWatch:
         try:
             result = step()
             self._check(before, state, result)
-            if self._last is not None:
-                result = self._without_views(self._last, result)
         finally:
             ON_NEXT_VERSION.reset(token)
             self._last = None  # it would keep the buffer in memory
         return result
 
-    def _see_next_version(self, state: State, following: State) -> State:
-        # Only a view shows whether the strategy has put an array back into the result.
-        made = following | {
-            key: array.view() for key, array in following.items() if _is_cached(key, array)
-        }
-        self._last = _Call(state, dict(state), dict(made))
-        return made
-
-    def _without_views(self, call: _Call, result: State) -> State:
-        """Returns the result with the original arrays, which the ledger need not write again. Warns
-        if the strategy seems to forget arrays by copying only the others.
-        """
-        kept = {key: a for key, a in call.following.items() if _is_cached(key, a)}
-        untouched = [key for key, array in kept.items() if result.get(key) is array]
-        self._copies_cache |= any(
-            key in result and result[key] is not array and np.array_equal(result[key], array)
-            for key, array in kept.items()
-            if not self._copies_cache and array.ndim
-        )
-        if self._copies_cache and untouched:
-            self._warn(
-                f"copies some arrays under cache/ into the next state, but not {untouched[0]}. "
-                "next_version keeps all of them. To forget the others, call "
-                "next_version(state, formula, keep_cache=False). Otherwise, remove the copying."
-            )
-        return result | {key: call.entries[key] for key in untouched}
+    def _see_next_version(self, state: State, following: State) -> None:
+        self._last = _Call(state, dict(state), dict(following))
 
     def _check(self, before: State, state: State, result: State) -> None:
         groups = {_group(key) for key in result}
@@ -135,10 +105,6 @@ def _missed(call: _Call, keys: list[str], result: State) -> Iterator[str]:
         written = call.state[key]
         if kept is None or not (kept is written or np.array_equal(kept, written)):
             yield key
-
-
-def _is_cached(key: str, array: object) -> bool:
-    return key.startswith("cache/") and isinstance(array, np.ndarray)
 
 
 def _group(key: str) -> str:

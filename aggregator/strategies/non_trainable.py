@@ -4,8 +4,6 @@ Updates have their values, even if they have the changes of all other tensors. A
 with ``sends = "changes"`` never sees them, and these functions average them for it.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Mapping
 

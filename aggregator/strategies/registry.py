@@ -2,8 +2,6 @@
 wrappers to the strategy.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

@@ -6,8 +6,6 @@ when the examples of its updates add up to a given number. With ``deadline``, on
 the buffer.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 

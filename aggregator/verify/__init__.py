@@ -2,8 +2,6 @@
 invariants.
 """
 
-from __future__ import annotations
-
 import sqlite3
 
 from fluffle.aggregator.ledger.checksum import change_since_seal

@@ -6,8 +6,6 @@ waiting messages, but no confirmed or unacked messages. The broker's queues belo
 federation, and not only to this run.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from fluffle.aggregator.ledger.facts.totals import rejections_by_reason

@@ -4,8 +4,6 @@ A file is harmless if no row of the ledger refers to it. Such a file remains if 
 it, but crashes before it commits the transaction.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from fluffle.aggregator.ledger.orphan_files import newest_model

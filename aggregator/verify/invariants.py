@@ -4,8 +4,6 @@ The checks only read the ledger. For 100,000 updates, all checks together take s
 has the checks of weights and kept updates.
 """
 
-from __future__ import annotations
-
 import json
 import math
 from collections.abc import Callable, Iterator

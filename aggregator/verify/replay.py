@@ -7,8 +7,6 @@ family and NumPy (``numeric_platform``). On other machines, the recomputed weigh
 ``TOLERANCE`` from the weights that the run folder still has.
 """
 
-from __future__ import annotations
-
 import json
 import tempfile
 from collections.abc import Iterator, Mapping

@@ -8,8 +8,6 @@ accuracy.
 If you repeat a stopped command, it continues with the next seed. README.md has the results.
 """
 
-from __future__ import annotations
-
 import argparse
 import csv
 import itertools

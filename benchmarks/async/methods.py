@@ -1,7 +1,5 @@
 """The methods that are compared, eight settings for each, and the grid of devices and data."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple

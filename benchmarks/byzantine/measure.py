@@ -6,8 +6,6 @@ the results.
     python benchmarks/byzantine/measure.py
 """
 
-from __future__ import annotations
-
 import argparse
 import itertools
 import json

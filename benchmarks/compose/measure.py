@@ -7,8 +7,6 @@ All containers are in one control group, which limits and counts their memory. T
 of Linux's control groups, because in version 2 a container cannot see a limit around it.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import shutil

@@ -3,8 +3,6 @@
 python benchmarks/compose/one_worker.py [TASK]
 """
 
-from __future__ import annotations
-
 import importlib
 import os
 import sys

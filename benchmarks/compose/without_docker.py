@@ -6,8 +6,6 @@ Both sides start a RabbitMQ, and as many workers with one slot each. The seconds
 command, after the build. Each side's first run is not counted, because it may fetch the data.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import shutil

@@ -6,8 +6,6 @@
 README.md has the results.
 """
 
-from __future__ import annotations
-
 import argparse
 import itertools
 import json

@@ -7,8 +7,6 @@ are left out. README.md has the table.
     python benchmarks/conformance/measure.py
 """
 
-from __future__ import annotations
-
 import importlib.metadata
 import importlib.util
 import logging

@@ -3,8 +3,6 @@
 python benchmarks/defaults/compressed.py [FIRST_SEED [COUNT]]
 """
 
-from __future__ import annotations
-
 import math
 import sys
 from collections import defaultdict

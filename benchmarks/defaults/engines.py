@@ -6,8 +6,6 @@ The keys are only for the default's runs, such as seed=1. The last two models ne
 PyTorch, and the pretrained one a download from Hugging Face.
 """
 
-from __future__ import annotations
-
 import math
 import sys
 from dataclasses import dataclass

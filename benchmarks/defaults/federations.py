@@ -1,7 +1,5 @@
 """Draws federations from a seed. Their clients train a small network on Fashion-MNIST."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from functools import cached_property
 

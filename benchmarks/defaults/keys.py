@@ -5,8 +5,6 @@
 The clients have different sizes, speeds and optima. FedAvg is a plain loop over all of them.
 """
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 from tempfile import TemporaryDirectory

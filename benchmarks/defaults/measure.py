@@ -5,8 +5,6 @@
 Prints the tables of README.md. The runs stay in runs/defaults, so a second call continues.
 """
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from contextlib import ExitStack

@@ -3,8 +3,6 @@
 python benchmarks/defaults/sampled.py [FIRST_SEED [COUNT]]
 """
 
-from __future__ import annotations
-
 import math
 import sys
 

@@ -5,8 +5,6 @@
 Each seed draws a small task for 2 to 10 equally fast clients. FedAvg is a plain loop.
 """
 
-from __future__ import annotations
-
 import math
 import sys
 from dataclasses import dataclass

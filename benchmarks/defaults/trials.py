@@ -5,8 +5,6 @@
 A run sets no key but its clients, their speeds, and a number of versions that it does not reach.
 """
 
-from __future__ import annotations
-
 import heapq
 import math
 import sys

@@ -5,8 +5,6 @@
 The rounds beside them know who will not answer, and never wait for such a client.
 """
 
-from __future__ import annotations
-
 import heapq
 import math
 import sys

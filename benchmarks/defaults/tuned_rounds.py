@@ -3,8 +3,6 @@
 They are tuned with hindsight. For each federation and each target, the best setting counts.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 from itertools import product

@@ -3,8 +3,6 @@
 python benchmarks/deployment/measure.py [--sizes 0.4 45 250] [--only limit fluffle …] [--runs 3]
 """
 
-from __future__ import annotations
-
 import argparse
 import math
 import os

@@ -1,7 +1,5 @@
 """Starts the processes of one run, and measures their memory and CPU time."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import time

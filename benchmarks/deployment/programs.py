@@ -2,8 +2,6 @@
 ``error`` are complete (see workload.py). All programs listen only on 127.0.0.1.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import socket

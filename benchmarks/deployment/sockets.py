@@ -3,8 +3,6 @@
 python sockets.py PORT [CLIENT]
 """
 
-from __future__ import annotations
-
 import os
 import socket
 import sys

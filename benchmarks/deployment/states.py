@@ -3,8 +3,6 @@
 python benchmarks/deployment/states.py [--clients 100] [--megabytes 45] [--earlier COMMIT]
 """
 
-from __future__ import annotations
-
 import argparse
 import subprocess
 import sys

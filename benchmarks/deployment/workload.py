@@ -2,8 +2,6 @@
 training, a client adds a number to each array. Needs only NumPy.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Mapping

@@ -9,8 +9,6 @@ Each part has its own folder in ``--out``, and replaces only its own rows of res
 runs are not repeated. README.md has the results.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import shutil

@@ -1,7 +1,5 @@
 """A small transformer that learns to predict the next character of Shakespeare's plays."""
 
-from __future__ import annotations
-
 import numpy as np
 import torch
 from torch import nn

@@ -1,7 +1,5 @@
 """Compares the default of ``[dp_sgd]`` with plain DP-SGD at several fixed rates, and with Adam."""
 
-from __future__ import annotations
-
 import logging
 import sys
 import tempfile

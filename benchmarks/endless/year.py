@@ -7,8 +7,6 @@ In the second half, it stays, so that a leak of memory would show.
     PYTHONPATH=. python benchmarks/endless/year.py [DAYS]
 """
 
-from __future__ import annotations
-
 import gc
 import logging
 import math

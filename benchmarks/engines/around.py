@@ -12,8 +12,6 @@ the versions, without the first ones. If two measurements print the same hash, t
 work.
 """
 
-from __future__ import annotations
-
 import argparse
 import statistics
 import tempfile

@@ -3,8 +3,6 @@
 python benchmarks/engines/convolutions.py [--repeats 3] [--only NAME …]
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import statistics

@@ -4,8 +4,6 @@ gpu_report.py calls this file, and README.md explains it.
     python benchmarks/engines/gpu.py [--engines tensorflow jax] [--models small resnet]
 """
 
-from __future__ import annotations
-
 import argparse
 import statistics
 import subprocess

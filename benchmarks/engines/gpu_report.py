@@ -4,8 +4,6 @@ The report has no environment variable, and no name of a user, a machine or a ho
 written again after each check, so a run that is stopped leaves one, too.
 """
 
-from __future__ import annotations
-
 import argparse
 import getpass
 import os

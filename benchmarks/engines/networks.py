@@ -1,7 +1,5 @@
 """Well-known networks with convolutions, on random examples."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

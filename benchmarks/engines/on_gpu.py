@@ -5,8 +5,6 @@
 TF32 keeps only three digits, and the oracles' tolerances are those of float32.
 """
 
-from __future__ import annotations
-
 import os
 import runpy
 import sys

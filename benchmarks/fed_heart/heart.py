@@ -2,8 +2,6 @@
 files and the cyclic training.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import cached_property
 from typing import Any

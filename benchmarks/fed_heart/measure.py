@@ -7,8 +7,6 @@
 If you repeat a stopped command, it continues. README.md has the results.
 """
 
-from __future__ import annotations
-
 import argparse
 import math
 import statistics

@@ -4,8 +4,6 @@ One site is slow. The script then compares the tables with scikit-learn, statsmo
 pandas on the pooled rows, and with a simulation.
 """
 
-from __future__ import annotations
-
 import json
 import shlex
 import subprocess

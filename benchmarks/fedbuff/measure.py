@@ -9,8 +9,6 @@ README.md has the results.
     python benchmarks/fedbuff/measure.py --search    # chooses the settings from a grid
 """
 
-from __future__ import annotations
-
 import argparse
 import itertools
 import json

@@ -7,8 +7,6 @@ round, and 20 local epochs. README.md has the results.
     python benchmarks/fedprox/measure.py
 """
 
-from __future__ import annotations
-
 import argparse
 import itertools
 import json

@@ -6,8 +6,6 @@ fewer epochs.
 If you repeat a stopped command, it continues. README.md has the results.
 """
 
-from __future__ import annotations
-
 import argparse
 import statistics
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Saves each version of a peer's server, with its momentum, and gives it to measure.py."""
 
-from __future__ import annotations
-
 import pickle
 from pathlib import Path
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Starts each program on a fleet, and finds the trainings that have gone into its models."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from pathlib import Path

@@ -4,7 +4,6 @@ python fedcompass.py HOST PORT [SITE]
 """
 
 # ruff: noqa: E402
-from __future__ import annotations
 
 import gc
 import os

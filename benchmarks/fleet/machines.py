@@ -1,7 +1,5 @@
 """A federation whose machines can vanish, and whose centre can be killed."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from contextlib import ExitStack

@@ -3,8 +3,6 @@
 [FLEET=sites] python benchmarks/fleet/measure.py [--only flower …] [--scenarios killed …]
 """
 
-from __future__ import annotations
-
 import argparse
 import math
 import os

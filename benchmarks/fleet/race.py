@@ -1,7 +1,5 @@
 """Runs programs side by side under the same faults, and measures each."""
 
-from __future__ import annotations
-
 import json
 import math
 import os

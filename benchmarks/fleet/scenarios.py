@@ -3,8 +3,6 @@
 The variable ``FLEET`` chooses the machines.
 """
 
-from __future__ import annotations
-
 import os
 from itertools import pairwise
 from typing import NamedTuple

@@ -3,8 +3,6 @@
 The variables ``SITE`` and ``PLACE`` have the machine's number and its place.
 """
 
-from __future__ import annotations
-
 import fcntl
 import json
 import os

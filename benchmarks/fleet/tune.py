@@ -3,8 +3,6 @@
 python benchmarks/fleet/tune.py [rounds] [fedbuff]
 """
 
-from __future__ import annotations
-
 import heapq
 import os
 import statistics

@@ -4,7 +4,6 @@ python benchmarks/fleet/tune_fedcompass.py
 """
 
 # ruff: noqa: E402
-from __future__ import annotations
 
 import gc
 import sys

@@ -4,8 +4,6 @@ Needs root, iproute2, openssh-server and libnss-wrapper. A host reaches only the
 installs from a folder of wheels that this script downloads first.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import re

@@ -6,8 +6,6 @@ Four clients learn Fashion-MNIST with the default strategy, under the virtual cl
 no time, so the two runs of a seed have the same events. The bits include the first, whole models.
 """
 
-from __future__ import annotations
-
 import argparse
 import statistics
 import tempfile

@@ -1,7 +1,5 @@
 """The hosts, the folder and the processes of one run."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import time

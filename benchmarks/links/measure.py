@@ -3,8 +3,6 @@
 python benchmarks/links/measure.py [--only default nvflare …] [--scenarios steady …] [--seeds 0 1 2]
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import signal

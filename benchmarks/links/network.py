@@ -4,8 +4,6 @@ Each is a network namespace without a route to anything else. In the wire, tc's 
 rate, and relay.py delays the packets.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import secrets

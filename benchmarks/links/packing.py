@@ -3,8 +3,6 @@
 python benchmarks/links/packing.py
 """
 
-from __future__ import annotations
-
 import time
 import tracemalloc
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Predicts a run of Fluffle on steady links with the virtual clock."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

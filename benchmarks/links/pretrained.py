@@ -7,8 +7,6 @@ before it are frozen, so the file has their outputs instead of images. For image
 last block sees one position. With frozen batch norm, it is then three dense layers and a shortcut.
 """
 
-from __future__ import annotations
-
 import argparse
 from pathlib import Path
 

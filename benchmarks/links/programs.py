@@ -1,7 +1,5 @@
 """Starts each program on a federation's hosts, with TLS, and reads the models that it makes."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Prints Markdown tables, and sums up the figures of several seeds."""
 
-from __future__ import annotations
-
 import statistics
 from collections.abc import Sequence
 

@@ -3,8 +3,6 @@
 The variable ``LINKS_FOLDER`` names a run's folder. The data and the file ``go`` lie beside it.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import time

@@ -8,8 +8,6 @@ answers with a confirmed message of the same size, on a quorum queue. When all a
 and are acked, the next model is sent. The program prints how many seconds each round took.
 """
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import threading

@@ -6,8 +6,6 @@ Each worker has its own port with two connections, its own mailbox, and one slot
 trainer. The workers share only the process, TensorFlow and the journal.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import threading

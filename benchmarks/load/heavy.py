@@ -1,7 +1,5 @@
 """A NumPy model of any size, whose training needs almost no computing."""
 
-from __future__ import annotations
-
 import numpy as np
 
 from fluffle import ArrayTask

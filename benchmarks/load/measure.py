@@ -5,8 +5,6 @@ Each part starts its processes and a private RabbitMQ node, and prints a table o
 update is lost or counted twice, the part ends with an error.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

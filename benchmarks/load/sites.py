@@ -1,7 +1,5 @@
 """Measures the aggregator's memory and time with sites and a very large model. See README.md."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -1,7 +1,5 @@
 """Measures the memory, the open files and the CPU time of processes once a second."""
 
-from __future__ import annotations
-
 import threading
 import time
 from dataclasses import dataclass, field

@@ -6,8 +6,6 @@ one layer serves to measure how long messages of this size take, so it needs alm
 few examples.
 """
 
-from __future__ import annotations
-
 import numpy as np
 
 from fluffle import Examples, Task

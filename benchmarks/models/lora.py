@@ -5,8 +5,6 @@ A network has learned 720 upright digits. Ten clients fine-tune this network on 
 are mirrored.
 """
 
-from __future__ import annotations
-
 import statistics
 from functools import cache
 from types import MappingProxyType

@@ -7,8 +7,6 @@
 README.md has the results.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import sys

@@ -4,8 +4,6 @@ Twenty clients have 2,000 images of Fashion-MNIST. Ten clients train in each rou
 virtual clock.
 """
 
-from __future__ import annotations
-
 import itertools
 import json
 import multiprocessing

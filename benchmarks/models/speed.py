@@ -1,7 +1,5 @@
 """Compares the speed of each model with Keras's ``fit``, and measures its size and memory."""
 
-from __future__ import annotations
-
 import multiprocessing
 import os
 import statistics

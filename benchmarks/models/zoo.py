@@ -1,7 +1,5 @@
 """Common Keras models as tasks with random data."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any

@@ -1,7 +1,5 @@
 """NIID-Bench's network for grey images, on MNIST and Fashion-MNIST."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from fluffle.worker.tasks.built_in.keras_tasks import MnistLr

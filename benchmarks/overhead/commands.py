@@ -1,7 +1,5 @@
 """Commands from the start of their process, beside scripts that read the run's ledger."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys

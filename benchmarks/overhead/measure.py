@@ -7,8 +7,6 @@ data in an empty folder, and returns two functions: one with Fluffle, and one wi
 number, such as a loss, and the benchmark fails if these differ. Each job has a new process.
 """
 
-from __future__ import annotations
-
 import argparse
 import math
 import os

@@ -1,7 +1,5 @@
 """Fluffle's readers, splits and predictions, beside pandas, NumPy and Pillow."""
 
-from __future__ import annotations
-
 import hashlib
 import sys
 from functools import cached_property, partial

@@ -1,7 +1,5 @@
 """Whole runs in Python, beside loops that only train, combine and save."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

@@ -1,7 +1,5 @@
 """A task whose training costs almost nothing, so that a run's time is Fluffle's own."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -4,8 +4,6 @@ Prints the table of README.md. The different kinds of runs are measured alternat
 that of two medians.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

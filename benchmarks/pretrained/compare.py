@@ -3,8 +3,6 @@
 python benchmarks/pretrained/compare.py [--repeats 3] [--only fluffle fit …]
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import statistics

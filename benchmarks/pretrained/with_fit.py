@@ -1,7 +1,5 @@
 """Trains the clients one after the other with Keras's ``fit``, which uses all cores."""
 
-from __future__ import annotations
-
 import time
 
 import numpy as np

@@ -4,8 +4,6 @@ By default, a client builds the model for each training. With the argument ``kep
 each actor builds the model only once.
 """
 
-from __future__ import annotations
-
 import sys
 import time
 from functools import cache

@@ -1,7 +1,5 @@
 """Trains the clients in a run of Fluffle, with a slot for each core."""
 
-from __future__ import annotations
-
 import tempfile
 
 from workload import BATCH, CLIENTS, RATE, ROUNDS, examples, network, report

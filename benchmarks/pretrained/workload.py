@@ -1,7 +1,5 @@
 """The model, the examples and the settings that all programs of this benchmark share."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

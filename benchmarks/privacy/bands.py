@@ -3,8 +3,6 @@
 python benchmarks/privacy/bands.py
 """
 
-from __future__ import annotations
-
 import numpy as np
 
 from fluffle.aggregator.mechanisms.banded import BandedMf, inverse

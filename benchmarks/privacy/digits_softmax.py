@@ -1,7 +1,5 @@
 """Softmax regression on digits in NumPy: five full-batch steps of every client."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

@@ -3,8 +3,6 @@
 python benchmarks/privacy/measure.py
 """
 
-from __future__ import annotations
-
 import json
 import statistics
 import tempfile

@@ -9,8 +9,6 @@ README.md has the results.
     python benchmarks/scaffold/measure.py --resume    # makes only the missing runs
 """
 
-from __future__ import annotations
-
 import argparse
 import itertools
 import json

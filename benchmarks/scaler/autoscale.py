@@ -19,8 +19,6 @@ The rules come from these pages:
   can be 5 s old.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from dataclasses import dataclass

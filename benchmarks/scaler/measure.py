@@ -5,8 +5,6 @@ Prints the table of README.md from the recorded turns. With ``--record``, the tu
 recorded again.
 """
 
-from __future__ import annotations
-
 import argparse
 import csv
 import json

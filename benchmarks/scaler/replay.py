@@ -4,8 +4,6 @@ In the recorded run, every client had its own device. The record has the turns t
 issued, and how long each one took. In the replay, a turn waits in the queue until a worker is free.
 """
 
-from __future__ import annotations
-
 import csv
 import math
 from collections import deque

@@ -5,8 +5,6 @@ python benchmarks/scaling/measure.py [--workers 8] [--updates 400]
 A training sleeps instead of computing, so the number of cores does not limit the result.
 """
 
-from __future__ import annotations
-
 import argparse
 import logging
 import tempfile

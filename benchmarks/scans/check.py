@@ -1,7 +1,5 @@
 """Measures the time and the memory of a site's check, beside nibabel reading the same files."""
 
-from __future__ import annotations
-
 import multiprocessing
 import os
 import re

@@ -3,8 +3,6 @@
 It compares the tables with MONAI's evaluation of the exported models, and with a pooled plain loop.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import runpy

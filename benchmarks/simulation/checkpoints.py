@@ -1,7 +1,5 @@
 """Measures the CPU time and the size of a simulation's checkpoint."""
 
-from __future__ import annotations
-
 import os
 import tempfile
 import time

@@ -4,8 +4,6 @@ The workload is experiments/small-clients.toml, with six images for each client.
 results.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -4,8 +4,6 @@ standby leads.
 Prints the table of README.md.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import platform

@@ -4,8 +4,6 @@ A training is useful if a version contains its update. All times run from the mo
 restarted broker accepts a login.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -5,8 +5,6 @@ python benchmarks/start/measure.py [--repeats 5] [--other FOLDER] [--install]
 Each run makes one version from one update. The ledger has the time of this version.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import sqlite3

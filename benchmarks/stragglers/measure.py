@@ -7,8 +7,6 @@ Tunes the rounds, makes nine further runs in FOLDER (default: runs/stragglers) u
 already there, and draws the median run of each method into docs/images/async-vs-sync.svg.
 """
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

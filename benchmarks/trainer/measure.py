@@ -8,8 +8,6 @@ time. ``fit`` uses TensorFlow's default number of threads, as in an ordinary scr
 and a ratio is the median of the rounds' ratios.
 """
 
-from __future__ import annotations
-
 import argparse
 import multiprocessing
 import os

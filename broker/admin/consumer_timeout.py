@@ -7,8 +7,6 @@ default 30 minutes, and clients cannot read this setting
 (https://www.rabbitmq.com/docs/consumers#acknowledgement-timeout).
 """
 
-from __future__ import annotations
-
 import logging
 import re
 

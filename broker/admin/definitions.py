@@ -4,8 +4,6 @@ https://www.rabbitmq.com/docs/definitions; passwords are salted hashes, as in
 https://www.rabbitmq.com/docs/passwords.
 """
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import re

@@ -2,8 +2,6 @@
 users, so a user may belong to another application.
 """
 
-from __future__ import annotations
-
 import base64
 import hashlib
 from collections.abc import Collection, Mapping

@@ -5,8 +5,6 @@ none. Reading a stream does not remove its messages. The numbers include only wa
 Messages that an aggregator has received but not yet acked are left out.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, field

@@ -4,8 +4,6 @@ https://www.rabbitmq.com/docs/http-api-reference. This module sends each change 
 with the same contents as a definitions file. A repeated change therefore does no harm.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import ssl

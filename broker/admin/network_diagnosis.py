@@ -3,8 +3,6 @@
 pika reports only that a connection has failed. Plain sockets show where, and who has answered.
 """
 
-from __future__ import annotations
-
 import socket
 import ssl
 from collections.abc import Iterator

@@ -4,8 +4,6 @@ Two streams keep the letters, so neither the sites nor an aggregator need to run
 A stream does not tell its reader where it ends. So a reader appends a bookmark, and reads up to it.
 """
 
-from __future__ import annotations
-
 import secrets
 import time
 from collections.abc import Callable, Iterator

@@ -7,8 +7,6 @@ consume from a queue (and purge it), bind to an exchange. No role may write to t
 because this right would allow a user to write to every queue.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from dataclasses import astuple, dataclass

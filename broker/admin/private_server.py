@@ -10,8 +10,6 @@ password and Erlang's cookie are random. Only the owner can read the folder, and
 ``guest``.
 """
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import json

@@ -4,8 +4,6 @@ The probe leaves nothing on the broker: its exclusive queues disappear with its 
 its messages reach no queue.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from dataclasses import dataclass, replace

@@ -8,8 +8,6 @@ policy is ignored if it has a key that this type of queue does not support.
 https://www.rabbitmq.com/docs/policies
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """Asks a broker questions over a short connection, and reports refusals and timeouts."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress

@@ -1,7 +1,5 @@
 """Tries a site's rights on a broker, and measures its link. No message reaches a run."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Callable

@@ -6,8 +6,6 @@ have lost confirmed messages (rabbitmq-server #17504), and have failed to delive
 (#15473). If a policy changes a queue, RabbitMQ does not tell the programs that use the queue.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any

@@ -1,7 +1,5 @@
 """``AggregatorPort`` over RabbitMQ."""
 
-from __future__ import annotations
-
 import dataclasses
 import time
 from collections.abc import Iterable, Mapping, Sequence

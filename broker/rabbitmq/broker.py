@@ -1,7 +1,5 @@
 """The broker on a RabbitMQ server, 3.10 to 4.x."""
 
-from __future__ import annotations
-
 import logging
 from pathlib import Path
 

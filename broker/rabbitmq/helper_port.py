@@ -1,7 +1,5 @@
 """The queues between an aggregator and the helper of secure aggregation, used from both sides."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from pika.channel import Channel

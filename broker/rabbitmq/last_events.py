@@ -1,7 +1,5 @@
 """A program that sends events in the name of a worker that has died."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

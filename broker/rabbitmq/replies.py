@@ -2,8 +2,6 @@
 of its choice, and names the key in its messages' property ``reply_to``. A reply may be lost.
 """
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Callable
 from contextlib import suppress

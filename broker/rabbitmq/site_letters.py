@@ -4,8 +4,6 @@ A site works without letters. So nothing here ends the site, even if the streams
 if the site's user may not use them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from functools import partial
 

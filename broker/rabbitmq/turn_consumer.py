@@ -6,8 +6,6 @@ a turn that an idle worker could train. So the subscription of a *released* turn
 new one can receive at once, and the later ack gives the old one nothing.
 """
 
-from __future__ import annotations
-
 import math
 from functools import partial
 

@@ -1,7 +1,5 @@
 """``WorkerPort`` over RabbitMQ, with a worker's few permissions."""
 
-from __future__ import annotations
-
 import dataclasses
 import logging
 import random
@@ -34,7 +32,7 @@ from fluffle.broker.rabbitmq.transfers.parts_download import Download
 from fluffle.broker.rabbitmq.transfers.update_sender import Upload
 from fluffle.broker.rabbitmq.turn_consumer import TurnConsumer
 from fluffle.broker.topology import Queue
-from fluffle.broker.transport import DISMISSAL, Delivery, Envelope, refusal_of
+from fluffle.broker.transport import Delivery, Envelope, refusal_of
 from fluffle.schemas import Assignment, DecodeError
 from fluffle.schemas.messages import ClientUpdate, Rejection, model_order
 from fluffle.schemas.wire.headers import PASSED
@@ -245,9 +243,7 @@ class RabbitMQWorkerPort(Port):
     def _next(self) -> Delivery | None:
         self._check()
         while (turn := self._assignments.take()) is not None:
-            if turn.envelope.type == DISMISSAL.type:
-                self.ack(turn)
-            elif turn.envelope.mismatch and (event := refusal_of(turn.envelope, self._worker_id)):
+            if turn.envelope.mismatch and (event := refusal_of(turn.envelope, self._worker_id)):
                 self._log_mismatch(turn.envelope.mismatch, logging.WARNING)
                 if event != self._refusal:  # once for each leader
                     self._refusal = event

@@ -5,8 +5,6 @@ that names the keys. If an earlier release has stored an experiment (``stored``)
 not exist then are left out.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 
 from fluffle.plugins.registry import PARTITION, UPDATE_STEP

@@ -1,7 +1,5 @@
 """Checks that ``training.algorithm`` fits the rest of the experiment."""
 
-from __future__ import annotations
-
 from pydantic import ValidationError
 
 from fluffle.plugins.registry import ALGORITHM, TASK

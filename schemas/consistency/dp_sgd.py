@@ -1,7 +1,5 @@
 """Checks which other settings ``[dp_sgd]`` allows."""
 
-from __future__ import annotations
-
 from typing import Protocol
 
 from fluffle.base.errors import UserError

@@ -1,7 +1,5 @@
 """Checks which other settings ``[privacy]`` allows."""
 
-from __future__ import annotations
-
 from fluffle.plugins.registry import MECHANISM
 from fluffle.schemas.settings import AdmissionTable, Settings
 from fluffle.schemas.table_base import NoEffect

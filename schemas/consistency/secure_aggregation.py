@@ -1,7 +1,5 @@
 """Checks which other settings ``[secure_aggregation]`` allows."""
 
-from __future__ import annotations
-
 from fluffle.schemas.settings import Settings
 from fluffle.schemas.tables.aggregation import strategies
 from fluffle.schemas.tables.secure_aggregation import ADDITIVE, COARSEST, STATED_EXAMPLES, run_scale

@@ -1,7 +1,5 @@
 """Checks the selection and the trigger that an experiment names."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The settings of a simulation that sites cannot have (docs/studies.md)."""
 
-from __future__ import annotations
-
 import re
 
 from fluffle.schemas.consistency.selection_and_trigger import UNIFORM

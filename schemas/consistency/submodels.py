@@ -1,7 +1,5 @@
 """The settings with which a turn cannot have a submodel."""
 
-from __future__ import annotations
-
 from fluffle.schemas.settings import Settings
 from fluffle.schemas.tables.aggregation import ROBUST
 from fluffle.schemas.tables.algorithms import OF_STRATEGY

@@ -32,8 +32,6 @@ and a language model's answer 7 becomes the text 7.0. With one text such as <5, 
 ``session`` changes which rows belong to the scans in ``{session}``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Literal
 

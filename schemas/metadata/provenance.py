@@ -3,8 +3,6 @@
 These types are stored in a run's folder, and never sent. They contain no examples.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from typing import Any

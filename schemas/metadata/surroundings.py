@@ -1,7 +1,5 @@
 """What the user's classes read besides their own text, in the form that a run compares."""
 
-from __future__ import annotations
-
 import hashlib
 import math
 from collections.abc import Mapping, Sequence

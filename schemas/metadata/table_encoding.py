@@ -1,7 +1,5 @@
 """How the columns of a table become a model's inputs. An encoding is only data."""
 
-from __future__ import annotations
-
 from typing import Annotated, Literal, Self
 
 from pydantic import BaseModel, Field, FiniteFloat, model_validator

@@ -4,8 +4,6 @@ Fluffle reports the worst client, the worst tenth, the mean and the standard dev
 literature on fairness (q-FFL, Li et al., 2020, arXiv 1905.10497, section 4).
 """
 
-from __future__ import annotations
-
 import numpy as np
 from numpy.typing import NDArray
 

@@ -1,7 +1,5 @@
 """The metric by which versions are compared, and its direction."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from typing import NamedTuple

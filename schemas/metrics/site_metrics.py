@@ -4,8 +4,6 @@ Both are an ``Evaluation``. Its field ``worker`` says who measured: ``site:NAME`
 ``sites:HASH`` for the mean over several sites, which only the aggregator makes.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterable
 

@@ -4,8 +4,6 @@ A study lists the values of each key that may vary. The organiser and the sites 
 same function.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import suppress
 

@@ -1,7 +1,5 @@
 """A site's result for the chosen version of a finished run."""
 
-from __future__ import annotations
-
 from typing import ClassVar
 
 from pydantic import Field

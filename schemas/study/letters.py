@@ -4,8 +4,6 @@ A letter is JSON. It is only data: reading it never executes anything. Readers s
 that they do not know, so a release can add kinds.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import ClassVar, Protocol, Self
 

@@ -1,7 +1,5 @@
 """A site's column of the table of patients. ``site.measurements.patient_summary`` makes it."""
 
-from __future__ import annotations
-
 from typing import Literal
 
 from pydantic import Field

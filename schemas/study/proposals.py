@@ -2,8 +2,6 @@
 a purpose. The organiser proposes a study in a letter, and sites answer with their decisions.
 """
 
-from __future__ import annotations
-
 import hashlib
 import io
 import json

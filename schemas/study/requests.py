@@ -8,8 +8,6 @@ A request's id is a hash of its content. Weights that a site is to measure trave
 no run uses, so the coordinator knows neither requests nor validators.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import re

@@ -2,8 +2,6 @@
 have them as letters of their own.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, ClassVar
 
 from pydantic import Field, FiniteFloat

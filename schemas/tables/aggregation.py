@@ -2,8 +2,6 @@
 its own file. The registry of plug-ins finds the table's class by the name in the key ``strategy``.
 """
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Mapping
 from typing import Annotated, Any, ClassVar, Final, Literal

@@ -6,8 +6,6 @@ with the same name. A strategy's attribute ``asks`` names this algorithm, which 
 ``training.algorithm`` names another one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Literal
 

@@ -1,7 +1,5 @@
 """``task.columns``: the table that a study needs, and how it becomes the model's inputs."""
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import Annotated, Any, Literal, Self
 

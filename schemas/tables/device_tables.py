@@ -9,8 +9,6 @@ A row may begin with ``NAME=``, the name of its client. Only a process with the 
 client has this name.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 from typing import Annotated

@@ -1,7 +1,5 @@
 """``[devices]``: the simulated devices of clients."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Annotated, Any, Literal, Self
 

@@ -3,8 +3,6 @@
 One client may make at most 100 million steps in a run.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Annotated, Any
 

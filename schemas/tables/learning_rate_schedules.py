@@ -10,8 +10,6 @@ on ``training.learning_rate`` is (t + 1) / warmup. After the warm-up, the factor
     listed     factors[t - warmup]
 """
 
-from __future__ import annotations
-
 import math
 from typing import Annotated, Any, Literal
 

@@ -1,7 +1,5 @@
 """``[participation]``: which clients train, and when."""
 
-from __future__ import annotations
-
 from typing import Annotated, Literal
 
 from pydantic import Field

@@ -7,8 +7,6 @@ changed. Backups keep the secret::
     sqlite3 RUN/ledger.sqlite "PRAGMA secure_delete = ON; DELETE FROM meta WHERE key = 'noise_seed'"
 """
 
-from __future__ import annotations
-
 from typing import Annotated, Literal, Self
 
 from pydantic import Field, model_validator

@@ -4,8 +4,6 @@ table, with their limits.
 docs/secure-aggregation.md lists what each party can see.
 """
 
-from __future__ import annotations
-
 import math
 from typing import Annotated, Literal
 

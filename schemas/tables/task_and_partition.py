@@ -1,7 +1,5 @@
 """``[task]`` and ``[partition]``: the task, and how its examples are divided among clients."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Annotated, Literal, Self
 

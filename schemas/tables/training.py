@@ -1,7 +1,5 @@
 """``[training]`` and ``[weights]``: how clients train, and which weights they send."""
 
-from __future__ import annotations
-
 from typing import Annotated, Literal, get_args
 
 from pydantic import BeforeValidator, Field, TypeAdapter

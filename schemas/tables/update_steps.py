@@ -1,7 +1,5 @@
 """The experiment's ``[[update]]`` tables: steps that change an update before a client sends it."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any, Literal
 
 from pydantic import AfterValidator, Discriminator, Field, Tag

@@ -6,8 +6,6 @@ step. Where Fluffle counts the bytes of an update, it counts the bytes after the
 is the folder of the experiment's files, for a user's own steps.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import accumulate
 from pathlib import Path

@@ -12,8 +12,6 @@ Simulated clients train from the same rounded weights as sites. The sizes of the
 with them the order of events, can depend on the release of Python's Zstandard.
 """
 
-from __future__ import annotations
-
 import math
 
 import numpy as np

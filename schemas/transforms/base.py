@@ -8,8 +8,6 @@ the aggregator can check an update before it reads a value. Only the number of b
 ``bits = "auto"`` makes of a tensor depends on its values.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Protocol

@@ -1,7 +1,5 @@
 """Clipping and noise: applied at the client, never reversed."""
 
-from __future__ import annotations
-
 import math
 from typing import Literal
 

@@ -5,8 +5,6 @@ client, the error ends the training and is reported in one line. At the server, 
 class cannot restore is rejected.
 """
 
-from __future__ import annotations
-
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from pathlib import Path

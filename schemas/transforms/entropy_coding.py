@@ -13,8 +13,6 @@ The length of each section follows from the tensor's shape and the sections befo
 unpacks no more than this, whatever the bytes claim.
 """
 
-from __future__ import annotations
-
 import io
 from collections.abc import Iterable, Iterator
 from compression import zstd

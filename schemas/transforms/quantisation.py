@@ -11,8 +11,6 @@ X_min and X_max are the smallest and the largest value of each tensor, and k = 2
 way, the step ``cast`` rounds each value to one of the two nearest 16-bit values.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from typing import Literal

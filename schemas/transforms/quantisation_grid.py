@@ -9,8 +9,6 @@ So the grid depends only on the values, and nobody has to store it. It still sta
 version to version, until a row or a column has outgrown its step.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from dataclasses import dataclass

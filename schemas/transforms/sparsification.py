@@ -10,8 +10,6 @@ random_k multiplies the chosen values by d / k, so that their mean is v. top_k w
 biased.
 """
 
-from __future__ import annotations
-
 import math
 from typing import Annotated, Literal
 

@@ -14,8 +14,6 @@ Sites get no turns, and never send a state.
 A turn only names its state. If it carried the state, the broker would hold one for each open turn.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Extras: the named arrays and numbers that a method sends besides the model's weights."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import numpy as np

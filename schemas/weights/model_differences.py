@@ -5,8 +5,6 @@ difference loses nothing, so a client's model does not depend on the versions th
 The differences form a chain, which costs the aggregator the same for any number of clients.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Sequence
 from itertools import accumulate

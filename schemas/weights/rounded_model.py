@@ -5,8 +5,6 @@ same weights whether it gets the packed model from RabbitMQ, or the exact one wi
 process.
 """
 
-from __future__ import annotations
-
 import math
 
 import numpy as np

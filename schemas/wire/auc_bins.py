@@ -5,8 +5,6 @@ outcome is rare. A bin has no edges, which would be the scores of single example
 and the deviation of its scores, and counts as a normal distribution.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 from typing import Annotated

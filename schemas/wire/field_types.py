@@ -1,7 +1,5 @@
 """The types of the fields in messages, with their limits."""
 
-from __future__ import annotations
-
 import re
 from typing import Annotated
 

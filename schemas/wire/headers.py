@@ -5,8 +5,6 @@ characters. ``task_headers``, ``verdict_headers``, ``protection`` and ``refusal_
 further headers. ``decoded_headers`` has types for receivers.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from fluffle.schemas.wire.auc_bins import AUC_BINS, AucBins

@@ -3,8 +3,6 @@
 The header has no count of steps, because that would tell the number of a site's examples.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from typing import NamedTuple, Self

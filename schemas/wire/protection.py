@@ -3,8 +3,6 @@
 Settings and promises are TOML values by TABLE.KEY. Promises travel as headers.
 """
 
-from __future__ import annotations
-
 import operator
 from collections.abc import Callable, Mapping
 from typing import Any

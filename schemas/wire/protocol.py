@@ -8,8 +8,6 @@ Two releases must always understand each other this far: these headers, the head
 stamp, and the event "unable".
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass

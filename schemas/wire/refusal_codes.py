@@ -3,8 +3,6 @@
 Every new reason of a site needs a code. Among figures, the name of its field begins with ``why_``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from enum import StrEnum
 

@@ -1,7 +1,5 @@
 """The reasons why the aggregator rejects a message. Sites learn them, too."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 #: Every reason to reject a message, with its meaning.

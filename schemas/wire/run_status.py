@@ -4,8 +4,6 @@ A snapshot may arrive late or get lost. This does no harm: each snapshot contain
 state, and no decision depends on snapshots.
 """
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from pydantic import BaseModel, ConfigDict, Field, ValidationError

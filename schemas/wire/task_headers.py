@@ -1,7 +1,5 @@
 """Which task a run trains. This travels in the headers of the messages that have a plan."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass

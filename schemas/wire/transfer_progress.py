@@ -1,7 +1,5 @@
 """How far a download or an upload is. Events carry this in a header, for displays only."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from typing import NamedTuple, Self

@@ -4,8 +4,6 @@ The message ``ClientUpdate``, the coordinator's ``UpdateRecord`` and the ledger 
 from here. To add a fact, add a field to ``OptionalFacts``, and set it where the update is made.
 """
 
-from __future__ import annotations
-
 import json
 from typing import Any, Literal
 

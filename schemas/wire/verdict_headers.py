@@ -7,8 +7,6 @@ A verdict comes only with the next version. Until then, the header ``ANSWERED`` 
 whose update of this version the aggregator holds, so that they do not train for a further attempt.
 """
 
-from __future__ import annotations
-
 import re
 import textwrap
 from collections.abc import Collection, Mapping, Sequence

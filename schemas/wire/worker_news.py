@@ -4,8 +4,6 @@ of them. A worker may miss a model, so each model repeats the news.
 The news name the retried turns that are finished, and the workers that back off or sit out.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections.abc import Mapping, Sequence

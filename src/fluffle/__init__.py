@@ -3,8 +3,6 @@
 ``import fluffle`` does not import TensorFlow, pandas, Matplotlib or the command line.
 """
 
-from __future__ import annotations
-
 import logging
 from typing import TYPE_CHECKING, Any
 

@@ -2,8 +2,6 @@
 large.
 """
 
-from __future__ import annotations
-
 import gc
 import io
 import os

@@ -6,8 +6,6 @@ The oracle knows what each client really does, and the limits that docs/concepts
 only the coordinator's effects. Orders that lead to the same state are continued once.
 """
 
-from __future__ import annotations
-
 import copy
 import sys
 from collections.abc import Iterator

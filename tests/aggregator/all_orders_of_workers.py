@@ -7,8 +7,6 @@ The oracle knows which worker can train which client, and which machine has vani
 continued in a fair way until two further versions exist.
 """
 
-from __future__ import annotations
-
 import copy
 import sys
 from collections import Counter, deque

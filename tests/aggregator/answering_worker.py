@@ -1,7 +1,5 @@
 """A worker that answers the turns of a real aggregator, and a check of their run."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

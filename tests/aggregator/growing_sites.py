@@ -1,7 +1,5 @@
 """Sites whose rows grow and drift, on the real aggregator and ledger. Each fits a linear model."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path

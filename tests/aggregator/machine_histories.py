@@ -6,8 +6,6 @@ The queue has RabbitMQ's expiry and its limit of deliveries, and the leader lear
 The oracle is the same run on one healthy worker, on which a deadly client only raises an error.
 """
 
-from __future__ import annotations
-
 import random
 import sys
 from collections import deque

@@ -4,8 +4,6 @@ Nothing happens by itself: a test says when a turn is answered, in which order, 
 aggregator dies or starts again. Time passes only when it says so.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any, Literal
 

@@ -1,7 +1,5 @@
 """A run of sites in one thread: the real service and broker. A test says what each site sends."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from math import inf, nextafter

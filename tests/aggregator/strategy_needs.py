@@ -1,7 +1,5 @@
 """The parameters and buffers without which some strategies do not run."""
 
-from __future__ import annotations
-
 from typing import Any
 
 #: What these strategies cannot do without.

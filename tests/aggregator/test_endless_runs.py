@@ -1,7 +1,5 @@
 """An endless run rests without new data, and its folder stops growing."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import sqlite3

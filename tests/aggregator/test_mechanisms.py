@@ -1,7 +1,5 @@
 """Noise mechanisms against independent computations with whole matrices."""
 
-from __future__ import annotations
-
 import hashlib
 from pathlib import Path
 from typing import Any

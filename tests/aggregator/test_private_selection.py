@@ -1,7 +1,5 @@
 """Who takes part where privacy depends on it: pauses between versions, and cohorts by chance."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from contextlib import closing
 from itertools import pairwise

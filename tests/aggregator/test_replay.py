@@ -1,7 +1,5 @@
 """Kept updates: every version comes out again byte for byte, whatever happened in between."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """A ledger on several hosts: whoever is killed whenever, what was acked is everywhere, once."""
 
-from __future__ import annotations
-
 import random
 import shutil
 import sqlite3

@@ -1,7 +1,5 @@
 """Who trains next: among whom, by which rule, and the same again after a crash."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections import Counter
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Power-of-choice and Oort against their papers' equations, worked out by hand."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from typing import Any

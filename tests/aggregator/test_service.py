@@ -3,8 +3,6 @@
 The clients speak the real protocol through a worker's port; they just do not train.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import threading
 import time

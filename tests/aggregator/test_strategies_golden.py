@@ -3,8 +3,6 @@
 The vectors in ``golden/*.json`` are written by ``golden/make.py``, which knows nothing of Fluffle.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

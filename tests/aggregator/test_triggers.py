@@ -1,7 +1,5 @@
 """When a version is made: by updates, clients, examples, or a rule of one's own; never by less."""
 
-from __future__ import annotations
-
 import sqlite3
 from pathlib import Path
 from typing import Any

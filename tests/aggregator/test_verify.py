@@ -1,7 +1,5 @@
 """What verify finds: a real run, damaged in every way, and the violation that it names."""
 
-from __future__ import annotations
-
 import os
 import sqlite3
 from collections.abc import Callable

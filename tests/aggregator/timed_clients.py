@@ -1,7 +1,5 @@
 """Clients with their own speeds send noisy steps on a quadratic to a real coordinator."""
 
-from __future__ import annotations
-
 import heapq
 from collections import Counter
 from collections.abc import Sequence

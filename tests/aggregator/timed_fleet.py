@@ -4,8 +4,6 @@ A machine does what a worker with one slot does: it takes turns from the shared 
 them, and it uploads and fetches ahead while it trains.
 """
 
-from __future__ import annotations
-
 import heapq
 import random
 from collections import deque

@@ -1,7 +1,5 @@
 """A script that starts again with another constant does not get its old result."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

@@ -1,7 +1,5 @@
 """The ways from an error or a breakpoint to the user's own code."""
 
-from __future__ import annotations
-
 import logging
 import os
 import pty

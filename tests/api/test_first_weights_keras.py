@@ -1,7 +1,5 @@
 """A run starts from exactly the given Keras model: version 0 predicts what that model predicts."""
 
-from __future__ import annotations
-
 import keras
 import numpy as np
 import pytest

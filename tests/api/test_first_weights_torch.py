@@ -1,7 +1,5 @@
 """A run starts from exactly the given PyTorch model, also in its frozen and kept weights."""
 
-from __future__ import annotations
-
 import copy
 
 import numpy as np

@@ -1,7 +1,5 @@
 """What a program cannot do with its results is said before it trains."""
 
-from __future__ import annotations
-
 import sys
 import warnings
 

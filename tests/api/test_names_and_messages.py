@@ -139,7 +139,7 @@ def test_an_empty_file_and_a_no_break_space_are_named(tmp_path):
 
 
 class Recent(fl.Strategy):
-    """Forgets a client's update after one version, in the way of release 0.7.0."""
+    """Forgets a client's update after one version, unless next_version keeps the cache."""
 
     sends = "changes"
 
@@ -159,10 +159,9 @@ class Recent(fl.Strategy):
         return new | {cached[-1]: state[cached[-1]]}
 
 
-def test_a_strategy_that_forgets_as_in_0_7_is_told_the_argument(tmp_path):
+def test_a_strategy_forgets_its_cache_only_if_it_says_so(tmp_path):
     keys = {"strategy": Recent, "clients": 1, "versions": 4}
-    with pytest.warns(UserWarning, match="keep_cache=False"):
-        assert simulate(tmp_path / "kept", **keys).model["w"] == [1 + 2 + 3 + 4]
+    assert simulate(tmp_path / "kept", **keys).model["w"] == [1 + 2 + 3 + 4]
     keys["aggregation.parameters"] = {"keep_cache": False}
     with warnings.catch_warnings(action="error"):
         assert simulate(tmp_path / "dropped", **keys).model["w"] == [1 + 2 + 2 + 2]

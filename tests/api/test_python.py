@@ -1,7 +1,5 @@
 """Fluffle from Python: runs as calls, with files, dicts and classes of one's own."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 import sys

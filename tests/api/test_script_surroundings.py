@@ -1,7 +1,5 @@
 """A script gets its old run only if its task reads the same values as before."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

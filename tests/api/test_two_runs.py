@@ -1,7 +1,5 @@
 """Two runs in one process do not mix their code, because each run has its own code folder."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 

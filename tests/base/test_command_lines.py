@@ -1,7 +1,5 @@
 """Lines to paste: whatever way the program was started, a shell starts the same."""
 
-from __future__ import annotations
-
 import shlex
 import shutil
 import sys

@@ -1,7 +1,5 @@
 """A process counts only the cores whose time its control groups allow."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

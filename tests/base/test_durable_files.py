@@ -1,7 +1,5 @@
 """A reader never finds half a file."""
 
-from __future__ import annotations
-
 import numpy as np
 
 from fluffle.worker.tasks.named_arrays import write_npz

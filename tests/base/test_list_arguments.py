@@ -1,7 +1,5 @@
 """No argument takes the keys of a dict and ignores its values."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """What is logged is one line each, a flood a few, and only the command line shows any."""
 
-from __future__ import annotations
-
 import io
 import json
 import logging

@@ -1,7 +1,5 @@
 """Files that a command is told to write: nothing of another kind is written over."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

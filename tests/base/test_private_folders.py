@@ -1,7 +1,5 @@
 """With the usual umask, other users of the machine can read no updates and no states."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from pathlib import Path

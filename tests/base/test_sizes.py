@@ -1,7 +1,5 @@
 """Sizes in bytes, as a person reads them."""
 
-from __future__ import annotations
-
 import pytest
 
 from fluffle.base.sizes import MB, MIB, human_bytes

@@ -1,7 +1,5 @@
 """Terminals that are not UTF-8, and users who have no home folder."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

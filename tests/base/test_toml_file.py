@@ -1,7 +1,5 @@
 """Every TOML file is read as Windows saves it, and its mistakes are explained in the same way."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """TOML that is written is TOML that is read."""
 
-from __future__ import annotations
-
 import tomllib
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The FedProx benchmark in small: what its runs do, and what its table says of them."""
 
-from __future__ import annotations
-
 import importlib.util
 import math
 from itertools import product

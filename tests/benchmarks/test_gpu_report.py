@@ -1,7 +1,5 @@
 """The report of ``benchmarks/engines/gpu.sh`` can be sent to strangers."""
 
-from __future__ import annotations
-
 import getpass
 import platform
 import runpy

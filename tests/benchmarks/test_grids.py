@@ -1,7 +1,5 @@
 """What tables are measured with: every setting is one that Fluffle takes, and data are as said."""
 
-from __future__ import annotations
-
 import importlib.util
 from pathlib import Path
 from typing import Any

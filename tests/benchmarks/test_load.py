@@ -1,7 +1,5 @@
 """What the load benchmark makes of its samples and journals."""
 
-from __future__ import annotations
-
 import importlib.util
 import json
 import os

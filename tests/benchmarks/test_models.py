@@ -1,7 +1,5 @@
 """The models' benchmark in small: what its runs are, and what its tables say of them."""
 
-from __future__ import annotations
-
 import importlib
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Where the conformance suite runs: a broker, and a look behind it that its ports do not give."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """A leader, and a worker that reaches the broker through a proxy."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 

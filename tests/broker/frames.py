@@ -1,7 +1,5 @@
 """Patterns of AMQP frames, for a proxy that drops them."""
 
-from __future__ import annotations
-
 import re
 
 #: A frame of AMQP with basic.ack, before and after the method's number.

@@ -1,7 +1,5 @@
 """Updates of a given size."""
 
-from __future__ import annotations
-
 import numpy as np
 
 from fluffle.broker import Envelope

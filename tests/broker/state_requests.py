@@ -1,7 +1,5 @@
 """Requests for clients' states, and a leader that answers them."""
 
-from __future__ import annotations
-
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """A client's state on its way from the leader to the worker that asks for it."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 

@@ -1,7 +1,5 @@
 """On slow links, fewer bytes travel, and every message arrives as it was sent."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

@@ -1,7 +1,5 @@
 """What every broker does. The embedded one and RabbitMQ pass the same tests."""
 
-from __future__ import annotations
-
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from random import Random

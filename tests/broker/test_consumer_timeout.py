@@ -1,7 +1,5 @@
 """Experiments whose turns a broker may take back while they are trained are told of."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack, closing
 from typing import Any
 

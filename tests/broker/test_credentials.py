@@ -1,7 +1,5 @@
 """Passwords and certificates that change under a connection, and users that are put out."""
 
-from __future__ import annotations
-
 import secrets
 import threading
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """A federation that an earlier release has declared."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import closing
 

@@ -1,7 +1,5 @@
 """Queues that the first release (commit 26beb61) has declared, and what lies in them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import closing
 from urllib.parse import urlsplit

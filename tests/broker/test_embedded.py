@@ -1,7 +1,5 @@
 """What the embedded broker alone does: bounds in memory, and a clock that can be virtual."""
 
-from __future__ import annotations
-
 import threading
 from concurrent.futures import ThreadPoolExecutor
 

@@ -1,7 +1,5 @@
 """What of a broker's refusals a person has to mend, and what ends by itself."""
 
-from __future__ import annotations
-
 import pytest
 from pika.exceptions import ConnectionClosedByBroker, ProbableAccessDeniedError
 

@@ -1,7 +1,5 @@
 """A broker of several hosts: they are tried in turn, whichever of them is well."""
 
-from __future__ import annotations
-
 import threading
 import time
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Looking at a live federation: what is seen, what is refused, and that nobody notices."""
 
-from __future__ import annotations
-
 import socket
 import threading
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """What a sender puts around a body costs the receiver nothing: headers, sizes, wrong queues."""
 
-from __future__ import annotations
-
 import hashlib
 import struct
 from collections.abc import Callable

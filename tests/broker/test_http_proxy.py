@@ -3,8 +3,6 @@
 The broker's port stands for 443. Its name is known to the proxy alone.
 """
 
-from __future__ import annotations
-
 import random
 import ssl
 import time

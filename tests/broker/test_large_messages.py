@@ -1,7 +1,5 @@
 """Large models and updates on a broker that would also accept them whole."""
 
-from __future__ import annotations
-
 import dataclasses
 import re
 import tracemalloc

@@ -1,7 +1,5 @@
 """Letters between the organiser and the sites, with the rights that each of them gets."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from dataclasses import astuple, replace
 from typing import ClassVar

@@ -1,7 +1,5 @@
 """Slow and breaking links, through a relay that counts the bytes."""
 
-from __future__ import annotations
-
 import threading
 import time
 from contextlib import closing

@@ -1,7 +1,5 @@
 """A message is sent again if its confirm is lost, but not if the confirm is only late."""
 
-from __future__ import annotations
-
 import time
 from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import closing

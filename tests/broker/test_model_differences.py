@@ -1,7 +1,6 @@
 """Differences between models on RabbitMQ. The oracle is the rounding of the exact model."""
 
 # ruff: noqa: F811
-from __future__ import annotations
 
 import numpy as np
 import pytest

@@ -1,7 +1,5 @@
 """A site's check tells faults of certificates from a proxy that inspects TLS."""
 
-from __future__ import annotations
-
 import select
 import socket
 import ssl

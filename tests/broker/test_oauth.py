@@ -1,7 +1,5 @@
 """OAuth 2 tokens as passwords: renewed under live connections, refused, never renewed."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Bodies that the broker takes in parts only: whole at the other end, once, whatever breaks."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import threading

@@ -1,7 +1,5 @@
 """Bodies in parts on our side of the connection: what they take, and whom they keep waiting."""
 
-from __future__ import annotations
-
 import dataclasses
 import os
 import random

@@ -1,7 +1,5 @@
 """What ``fluffle broker users`` makes, run against a server: who may do what, tried."""
 
-from __future__ import annotations
-
 import json
 import os
 import stat

@@ -1,7 +1,5 @@
 """The private server: side by side with others, and never longer than who started it."""
 
-from __future__ import annotations
-
 import os
 import random
 import signal

@@ -1,7 +1,5 @@
 """What ``fluffle doctor --broker`` finds out, from servers that are the way they are."""
 
-from __future__ import annotations
-
 import pytest
 from pika.exceptions import ChannelClosedByBroker
 

@@ -1,14 +1,11 @@
 """The protocol's number on a real broker, with a later release at the other end."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from dataclasses import replace
 
 import pytest
 
 from fluffle.broker import Envelope
-from fluffle.broker.transport import DISMISSAL
 from fluffle.schemas import Assignment, RunStamp
 from fluffle.schemas.wire.headers import PASSED
 from fluffle.schemas.wire.protocol import PROTOCOL, RELEASE, Mismatch
@@ -74,5 +71,5 @@ def test_a_worker_hands_on_a_turn_and_works_again_after_the_upgrade(
     # When an aggregator with the worker's protocol takes over
     leader.purge_assignments()
     leader.publish_model(model(0))
-    leader.assign([DISMISSAL, Envelope.of(TURN)], 600)
+    leader.assign([Envelope.of(TURN)], 600)
     assert worker.receive_assignment(PATIENCE_S).envelope.message() == TURN

@@ -1,7 +1,5 @@
 """The proxy fails as it says: else the chaos would be milder than its report."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import threading

@@ -1,7 +1,5 @@
 """What a publisher makes of the broker's answers."""
 
-from __future__ import annotations
-
 import threading
 from contextlib import closing
 

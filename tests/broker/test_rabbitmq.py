@@ -1,7 +1,5 @@
 """What only a server over a network can do to us: rights, limits, refusals."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import threading

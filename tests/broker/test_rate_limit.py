@@ -1,7 +1,5 @@
 """A connection that is held to so many bytes a second."""
 
-from __future__ import annotations
-
 import socket
 import sys
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """A link tries often while its broker is absent, and spares a broker that is there."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import socket

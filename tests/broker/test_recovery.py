@@ -1,7 +1,5 @@
 """Broken channels, broken networks, killed brokers: the ports carry on and lose nothing."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import threading

@@ -1,7 +1,5 @@
 """The log of a run's ledger on RabbitMQ: everybody reads the same, from any place on."""
 
-from __future__ import annotations
-
 import pytest
 
 from fluffle.broker import Envelope, Log

@@ -1,7 +1,5 @@
 """A site hears the leader's replies, with the rights that each of them has anyway."""
 
-from __future__ import annotations
-
 from contextlib import closing
 
 import pytest

@@ -1,7 +1,5 @@
 """A round among sites, while the aggregator's own network is silent."""
 
-from __future__ import annotations
-
 from contextlib import closing
 
 import pytest

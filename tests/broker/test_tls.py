@@ -1,7 +1,5 @@
 """TLS, mutual TLS and certificates instead of passwords, against a server that asks for them."""
 
-from __future__ import annotations
-
 import socket
 import ssl
 import threading

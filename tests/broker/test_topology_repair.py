@@ -1,7 +1,5 @@
 """Somebody deletes or unbinds a part of a federation at work: it is made again."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable, Iterator

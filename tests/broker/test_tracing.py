@@ -1,7 +1,5 @@
 """Tracing: off it is nothing, on it believes no header, and no collector is waited for."""
 
-from __future__ import annotations
-
 import os
 import socket
 import subprocess

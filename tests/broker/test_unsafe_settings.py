@@ -1,7 +1,5 @@
 """What is dangerous for a federation on a server is named, on a server that is set up so."""
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """Users by the management API, one more site, another password; and operators who declare."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path

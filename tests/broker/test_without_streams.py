@@ -1,7 +1,5 @@
 """A broker without streams is named before a run."""
 
-from __future__ import annotations
-
 from pika.exceptions import ConnectionClosedByBroker
 
 from fluffle.broker.rabbitmq.amqp.error_messages import queue_type_error, unsupported_streams

@@ -1,7 +1,5 @@
 """Certificates made for a test, and a server that asks for them."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from urllib.parse import urlencode

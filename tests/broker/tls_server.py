@@ -1,7 +1,5 @@
 """Fixtures for a server that demands TLS."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """OAuth 2 tokens made for a test, and a server that takes them."""
 
-from __future__ import annotations
-
 import base64
 import json
 import threading

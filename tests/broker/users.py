@@ -1,7 +1,5 @@
 """Runs ``fluffle broker``, and finds the URLs of the users that it makes."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from urllib.parse import quote, urlsplit
 

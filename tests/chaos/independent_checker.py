@@ -19,8 +19,6 @@ This file shares nothing with them but SQLite, and what docs/concepts.md promise
 Exit code 0 where all holds, 1 where something does not, with a line for each.
 """
 
-from __future__ import annotations
-
 import argparse
 import hashlib
 import json

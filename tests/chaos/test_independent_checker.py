@@ -1,7 +1,5 @@
 """The checker finds what is wrong, also where ``fluffle verify`` has a bug and does not."""
 
-from __future__ import annotations
-
 import ast
 import json
 import shutil

@@ -4,8 +4,6 @@ A schedule is a list of small steps that hypothesis draws and makes smaller wher
 ``FLUFFLE_SCHEDULES=10000`` tries so many.
 """
 
-from __future__ import annotations
-
 import os
 import tempfile
 from collections.abc import Callable

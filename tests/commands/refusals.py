@@ -1,7 +1,5 @@
 """Runs a command that must refuse."""
 
-from __future__ import annotations
-
 from typer.testing import CliRunner
 
 from fluffle.commands.app import app

@@ -1,7 +1,5 @@
 """What is longer, deeper or more than Fluffle takes is refused at once, in one line."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """The front door: options before the command, folders that are somebody else's, help."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

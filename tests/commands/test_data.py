@@ -1,7 +1,5 @@
 """``fluffle data``: what it lists, and what it shows of a partition."""
 
-from __future__ import annotations
-
 import xml.etree.ElementTree as ElementTree
 from pathlib import Path
 

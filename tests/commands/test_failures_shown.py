@@ -1,7 +1,5 @@
 """Trainings that failed stand in every summary that a person reads."""
 
-from __future__ import annotations
-
 import fluffle as fl
 from fluffle.commands.sweep import _columns
 from tests.runs import write_run

@@ -1,7 +1,5 @@
 """Commands whose first files find no room: one line, and exit code 2."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Names that a person gives are such as messages, queues and terminals can carry."""
 
-from __future__ import annotations
-
 import pytest
 from typer.testing import CliRunner
 

@@ -1,7 +1,5 @@
 """A command imports only what it needs, because imports take most of a short command's time."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

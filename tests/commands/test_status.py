@@ -1,7 +1,5 @@
 """``fluffle status`` and the metrics of sites: who is there, and what became of what each sent."""
 
-from __future__ import annotations
-
 import json
 import os
 import time

@@ -1,7 +1,5 @@
 """An aggregator that stays when its run is over, as a StatefulSet wants it."""
 
-from __future__ import annotations
-
 import os
 import signal
 import threading

@@ -1,7 +1,5 @@
 """Versions without a measurement on test examples: whoever looks for one is told where it is."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """The project's containers, built and started once for all tests here."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from collections.abc import Iterator

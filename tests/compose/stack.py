@@ -1,7 +1,5 @@
 """``docker compose`` on the project's files: started, asked through RabbitMQ's API, taken down."""
 
-from __future__ import annotations
-
 import base64
 import json
 import os

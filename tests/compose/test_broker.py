@@ -1,7 +1,5 @@
 """What a person sees in RabbitMQ's UI, asked through the API behind it."""
 
-from __future__ import annotations
-
 import urllib.error
 
 import pytest

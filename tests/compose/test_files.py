@@ -1,7 +1,5 @@
 """Which containers the files ask for; none is started."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Step 6 of the tutorial: three machines in containers, and then one outside of Docker."""
 
-from __future__ import annotations
-
 import json
 import secrets
 import shlex

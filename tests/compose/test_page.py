@@ -1,7 +1,5 @@
 """The live page of the containers' runs: it is there, moves, and can do nothing else."""
 
-from __future__ import annotations
-
 import http.client
 import json
 import os

@@ -1,7 +1,5 @@
 """PROJECT=FOLDER: a PyTorch project of ``fluffle init``, with a package of its own."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """What each role must not do, tried over a real connection."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import closing
 

@@ -1,7 +1,5 @@
 """A run in containers through everything that happens to one, to its end."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

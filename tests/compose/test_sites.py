@@ -1,7 +1,5 @@
 """The containers as a centre, with a site outside of them or in its own container."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

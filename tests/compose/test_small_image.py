@@ -1,7 +1,5 @@
 """The small image, for who never trains: its size, and that it leads a run as the other does."""
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

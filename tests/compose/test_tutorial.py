@@ -1,7 +1,5 @@
 """Step 4 of the tutorial as it stands, and the tutorial's task as a study at a centre."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A model for which a worker needs more than a GB, with no setting but PROJECT."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """A reader of step 4 and of centre_study.md, for tests and for scripts/tutorial_pictures.py."""
 
-from __future__ import annotations
-
 import base64
 import json
 import re

@@ -1,7 +1,5 @@
 """CSV files of devices: numbers from here on, and one line where they are none."""
 
-from __future__ import annotations
-
 import json
 import os
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Experiments that an earlier release took: this one takes them, and names what has no effect."""
 
-from __future__ import annotations
-
 import json
 import logging
 import warnings

@@ -1,7 +1,5 @@
 """The experiment file as people write it: what wins, and what a mistake says."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Experiments by name, and what a shell offers for them."""
 
-from __future__ import annotations
-
 import json
 import shlex
 import subprocess

@@ -1,7 +1,5 @@
 """A word of another framework leads to its counterpart, wherever the user writes it."""
 
-from __future__ import annotations
-
 import inspect
 import re
 from pathlib import Path

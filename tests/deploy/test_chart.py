@@ -1,7 +1,5 @@
 """The Helm chart: made of the Kustomize base, and equal to it."""
 
-from __future__ import annotations
-
 import hashlib
 import importlib.util
 import json

@@ -1,7 +1,5 @@
 """Images that are not ours are pinned by digest, and bills of materials list what ours install."""
 
-from __future__ import annotations
-
 import re
 import runpy
 import subprocess

@@ -1,7 +1,5 @@
 """``install.sh``, repeated in the same folder, with tiny wheels and no package index."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import shutil

@@ -3,8 +3,6 @@
 Nothing is started: there is no cluster here. Kinds that operators define have no schema offline.
 """
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 from pathlib import Path

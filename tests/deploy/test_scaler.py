@@ -1,7 +1,5 @@
 """The rule that scales workers, on recorded runs: benchmarks/scaler with the manifests' values."""
 
-from __future__ import annotations
-
 import importlib.util
 import json
 import sys

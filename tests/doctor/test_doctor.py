@@ -1,7 +1,5 @@
 """``fluffle doctor``: it tells what is there, how to get what is not, and never fails."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

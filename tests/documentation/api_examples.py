@@ -1,7 +1,5 @@
 """Runs the examples of the public names."""
 
-from __future__ import annotations
-
 import doctest
 import re
 

@@ -1,7 +1,5 @@
 """Reads the marks of a test from its source."""
 
-from __future__ import annotations
-
 import ast
 import re
 

@@ -1,7 +1,5 @@
 """The page about the architecture shows the tree as it is."""
 
-from __future__ import annotations
-
 import re
 
 from tests.docs import ROOT

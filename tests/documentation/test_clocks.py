@@ -1,7 +1,5 @@
 """The source follows the architecture's rule that no duration comes from Unix time."""
 
-from __future__ import annotations
-
 import ast
 
 import pytest

@@ -5,8 +5,6 @@ its commands, options, settings, files, services, targets and extras exist. ``RU
 that runs a block as it stands; ``NOT_RUN`` says of every other who does the like.
 """
 
-from __future__ import annotations
-
 import re
 import shlex
 import shutil

@@ -1,7 +1,5 @@
 """The figures in README are those on the pages of the benchmarks."""
 
-from __future__ import annotations
-
 import json
 import re
 from statistics import mean

@@ -1,7 +1,5 @@
 """Every command with ``--json`` has its keys on docs/reference/index.md."""
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

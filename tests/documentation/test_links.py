@@ -1,7 +1,5 @@
 """Relative links and anchors of README, docs/ and benchmarks/ lead somewhere."""
 
-from __future__ import annotations
-
 import posixpath
 import re
 

@@ -1,7 +1,5 @@
 """What lies beside the code says what the code says: the map, the version, what is locked."""
 
-from __future__ import annotations
-
 import re
 import tomllib
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Every promise of the manual has a test that runs in every run of CI: see tests/promises.toml."""
 
-from __future__ import annotations
-
 import re
 import tomllib
 

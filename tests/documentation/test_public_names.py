@@ -1,7 +1,5 @@
 """The reference has every public name, and each example prints what its comments say."""
 
-from __future__ import annotations
-
 import inspect
 import pkgutil
 import re

@@ -1,7 +1,5 @@
 """The reference's examples that need PyTorch or ``datasets``."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

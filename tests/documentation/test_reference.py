@@ -1,7 +1,5 @@
 """The reference has every experiment key and every command, each with what it means."""
 
-from __future__ import annotations
-
 import re
 import tomllib
 from typing import Any

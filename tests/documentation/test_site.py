@@ -1,7 +1,5 @@
 """`make docs` builds a site without a warning, and what it shows is in it."""
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

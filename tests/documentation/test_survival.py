@@ -1,7 +1,5 @@
 """The Cox model of examples/survival, against a central fit by Newton's method."""
 
-from __future__ import annotations
-
 import csv
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Chinese pages say what the English ones do: the same blocks, sections, tables, links, figures."""
 
-from __future__ import annotations
-
 import posixpath
 import re
 

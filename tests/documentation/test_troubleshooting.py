@@ -1,7 +1,5 @@
 """What troubleshooting says that one sees is what the code says, word for word."""
 
-from __future__ import annotations
-
 import ast
 import re
 from functools import cache

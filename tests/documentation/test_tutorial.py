@@ -3,8 +3,6 @@
 tests/compose/test_tutorial.py has step 4, and tests/integration/test_first_study.py step 5.
 """
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

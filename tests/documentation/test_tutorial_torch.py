@@ -1,7 +1,5 @@
 """The PyTorch task in step 1 of the tutorial runs as it stands."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

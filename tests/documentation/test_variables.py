@@ -1,7 +1,5 @@
 """The manual names every environment variable that Fluffle reads for its users, and no other."""
 
-from __future__ import annotations
-
 import re
 
 from tests.docs import ROOT, modules, reference, text_of

@@ -1,7 +1,5 @@
 """Small Flower apps, as users write them. Each client pulls the model to its own number."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 PROJECT = """

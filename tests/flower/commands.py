@@ -1,7 +1,5 @@
 """Runs ``fluffle flower`` for a test."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Apps that were written for Flower run as they are. ``test_releases`` installs it."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

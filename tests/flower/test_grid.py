@@ -1,7 +1,5 @@
 """The ServerApp decides everything, and Fluffle's grid delivers its messages."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

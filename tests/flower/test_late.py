@@ -1,7 +1,5 @@
 """What a ServerApp with its own loop learns about replies that take long."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

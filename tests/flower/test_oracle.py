@@ -2,8 +2,6 @@
 server code, whose grid here only calls the ClientApp.
 """
 
-from __future__ import annotations
-
 import copy
 import importlib
 import re

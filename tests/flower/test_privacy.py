@@ -1,7 +1,5 @@
 """No run of a Flower app trains without the app's privacy, also if Fluffle aggregates."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

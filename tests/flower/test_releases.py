@@ -4,8 +4,6 @@ Flower does not allow the versions of other packages that Fluffle's lock has, so
 installed beside them.
 """
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

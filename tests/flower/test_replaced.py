@@ -1,7 +1,5 @@
 """On request, one of Fluffle's strategies replaces the app's aggregation."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

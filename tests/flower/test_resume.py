@@ -1,7 +1,5 @@
 """A stopped ServerApp starts again, and gets the stored replies until it is where it was."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 from typing import Any

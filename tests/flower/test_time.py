@@ -1,7 +1,5 @@
 """Under the virtual clock, devices are slow and absent, and a ServerApp waits in virtual time."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """What a user reads who has not installed Flower."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

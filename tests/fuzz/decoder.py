@@ -9,8 +9,6 @@ Half of the mutations are libFuzzer's own, of bytes. The other half change a val
 msgpack can read, and stay well-formed: so the fuzzer gets beyond the first byte that is wrong.
 """
 
-from __future__ import annotations
-
 import random
 import sys
 from typing import Any

@@ -4,8 +4,6 @@ All of them must be rejected, each for one of its reasons; what has been changed
 from an update of another run, so that no change can make it good.
 """
 
-from __future__ import annotations
-
 import gzip
 import random
 import struct

@@ -4,8 +4,6 @@
 what an error says is fit to print; and what was decoded, encoded again, decodes to the same.
 """
 
-from __future__ import annotations
-
 from compression import zstd
 from contextlib import suppress
 

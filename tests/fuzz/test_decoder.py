@@ -3,8 +3,6 @@
 ``make fuzz SECONDS=600`` fuzzes for longer, and adds what it finds to the corpus.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -3,8 +3,6 @@
 FLUFFLE_HOSTILE sets how many (``make fuzz-live`` sends 10,000).
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import sqlite3

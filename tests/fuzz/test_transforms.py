@@ -1,7 +1,5 @@
 """Updates that say they went through the plan's steps, and whose numbers are anybody's."""
 
-from __future__ import annotations
-
 import random
 
 import numpy as np

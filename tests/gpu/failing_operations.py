@@ -1,7 +1,5 @@
 """Lets an operation of PyTorch fail on the stand-in for a GPU."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any

@@ -1,7 +1,5 @@
 """A GPU holds a frozen model once, and says what to do if its memory is too small."""
 
-from __future__ import annotations
-
 import gc
 from collections.abc import Iterator
 from contextlib import closing

@@ -1,7 +1,5 @@
 """A worker whose GPU cannot train says why, and costs the run nothing."""
 
-from __future__ import annotations
-
 import gc
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """On a GPU, a turn gives the weights that it gives on the CPU, and seldom waits for the GPU."""
 
-from __future__ import annotations
-
 import os
 import platform
 from functools import partial

@@ -1,7 +1,5 @@
 """A helper of secure aggregation on an embedded broker, and an aggregator that asks it."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

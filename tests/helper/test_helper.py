@@ -1,7 +1,5 @@
 """The helper: what it answers, what it refuses, and that no crash makes it answer twice."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """Fixtures for tests with hosts."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Iterator
 from pathlib import Path

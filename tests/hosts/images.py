@@ -1,7 +1,5 @@
 """Stand-ins for what the images of rented machines have, or lack."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys

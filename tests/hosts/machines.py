@@ -4,8 +4,6 @@ nss_wrapper gives each server its own list of users, so that no account is neede
 nobody has a shell.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

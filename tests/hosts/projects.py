@@ -1,7 +1,5 @@
 """A small project for hosts, and ways to follow its run."""
 
-from __future__ import annotations
-
 import re
 import sqlite3
 import zipfile

@@ -1,7 +1,5 @@
 """The file of --hosts, as people write it."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """What the centre chooses for the Pythons, packages and GPUs of a host. No host is contacted."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

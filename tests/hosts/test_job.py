@@ -1,7 +1,5 @@
 """What hosts get, and which options --hosts refuses. No host is contacted."""
 
-from __future__ import annotations
-
 import ast
 import json
 import sys

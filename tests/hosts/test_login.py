@@ -1,7 +1,5 @@
 """What the user learns about a login, before the host installs anything."""
 
-from __future__ import annotations
-
 import shutil
 import socket
 import subprocess

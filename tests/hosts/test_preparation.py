@@ -1,7 +1,5 @@
 """Hosts with a real sshd get their files and packages. Their workers only check themselves."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import subprocess

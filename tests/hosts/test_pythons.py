@@ -1,7 +1,5 @@
 """How the agent finds a Python, or gets one. Scripts stand in for the tools that download."""
 
-from __future__ import annotations
-
 import shlex
 import shutil
 import sys

@@ -1,7 +1,5 @@
 """Runs on hosts with a real sshd, on which pip really installs the packages."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Secrets that Fluffle has written stay on the centre, whatever their names and places are."""
 
-from __future__ import annotations
-
 import shutil
 from contextlib import closing
 from pathlib import Path

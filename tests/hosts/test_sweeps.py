@@ -1,7 +1,5 @@
 """Sweeps on hosts with a real sshd."""
 
-from __future__ import annotations
-
 import io
 import os
 import signal

@@ -1,7 +1,5 @@
 """Waits for the end of a command, and checks how it has ended."""
 
-from __future__ import annotations
-
 from fluffle.schemas import UserError
 from tests.integration.processes import PATIENCE_S, Started
 

@@ -1,7 +1,5 @@
 """The task and the experiment for a fleet of workers."""
 
-from __future__ import annotations
-
 #: A training takes some time, so that it is the worker that turns wait for.
 TASK = """
 import time

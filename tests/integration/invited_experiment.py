@@ -1,7 +1,5 @@
 """The experiment for sites that join with an invitation."""
 
-from __future__ import annotations
-
 EXPERIMENT = """
 [experiment]
 name = "invited"

@@ -1,7 +1,5 @@
 """Real processes: the command line as a person starts it, and ways to watch and end them."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

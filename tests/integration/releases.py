@@ -1,7 +1,5 @@
 """Checks out earlier releases, and starts their commands."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """Approves a study at a site, and reads what the site has sent."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from fluffle.site import audit_log

@@ -1,7 +1,5 @@
 """Waits long enough for several sites."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from tests.integration.processes import PATIENCE_S, wait_until

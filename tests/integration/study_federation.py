@@ -1,7 +1,5 @@
 """A federation of real sites, to which an organiser proposes studies."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import astuple, dataclass
 from pathlib import Path

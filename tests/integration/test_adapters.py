@@ -1,7 +1,5 @@
 """A run that saves only what it has trained, and adapters of PEFT as results and as version 0."""
 
-from __future__ import annotations
-
 import json
 import logging
 import shutil

@@ -1,7 +1,5 @@
 """Runs of models that measure badly: what is undefined is left out, what diverges is said."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tasks of any framework: the page's, run as they stand there, in processes without TensorFlow."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """One bad client ends no run, and the model is that of the other clients."""
 
-from __future__ import annotations
-
 import io
 from pathlib import Path
 from typing import Any

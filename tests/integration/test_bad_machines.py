@@ -1,7 +1,5 @@
 """Real workers on RabbitMQ, of which some fail, freeze or are of the last release."""
 
-from __future__ import annotations
-
 import signal
 from contextlib import ExitStack
 

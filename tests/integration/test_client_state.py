@@ -1,7 +1,5 @@
 """What clients keep, on RabbitMQ: through kills, shared folders, and where nothing is shared."""
 
-from __future__ import annotations
-
 import signal
 from pathlib import Path
 

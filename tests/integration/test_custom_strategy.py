@@ -1,7 +1,5 @@
 """The strategy of docs/own-method.md, from a file beside an experiment, in real processes."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """A task of one's own in a folder of one's own, as a person starts it."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """A study of a coin toss on a real broker, in which a hospital deletes a row and restarts."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """An endless run on RabbitMQ, with drift, kills and a machine that sends nonsense."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

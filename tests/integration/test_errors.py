@@ -1,7 +1,5 @@
 """What a person can do wrong: one line, exit code 2, no traceback."""
 
-from __future__ import annotations
-
 import signal
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The extensions in examples/, the toys in interfaces' docstrings, and installed packages."""
 
-from __future__ import annotations
-
 import doctest
 import importlib
 import re

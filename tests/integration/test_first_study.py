@@ -1,7 +1,5 @@
 """Step 5 of the tutorial, typed into one shell. A private RabbitMQ takes the container's place."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

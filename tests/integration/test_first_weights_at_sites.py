@@ -1,7 +1,5 @@
 """Sites train and measure with the frozen weights of a run's first model."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from pathlib import Path
 

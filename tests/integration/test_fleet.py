@@ -1,7 +1,5 @@
 """Two runs at once on one broker, and one fleet of workers for both."""
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A Flower app on RabbitMQ, whose workers are killed."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Sites in secure aggregation: they sign, hold to a helper's key, and one has a policy."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """``fluffle init``: what it writes runs as it stands."""
 
-from __future__ import annotations
-
 import ast
 import json
 import os

@@ -1,7 +1,5 @@
 """``fluffle init``: what it writes for PyTorch and scikit-learn runs as it stands."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

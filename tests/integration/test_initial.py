@@ -1,7 +1,5 @@
 """``--initial``: version 0 from a Keras model, from arrays, from another run's weights."""
 
-from __future__ import annotations
-
 import importlib.util
 import logging
 import runpy

@@ -1,7 +1,5 @@
 """Programs take part with ``fl.join``, in runs of a real aggregator that has no task."""
 
-from __future__ import annotations
-
 import operator
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """kill -9 of an aggregator and of a worker in the middle of a run on RabbitMQ."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

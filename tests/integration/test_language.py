@@ -1,7 +1,5 @@
 """A language model at sites, and a real one from the hub."""
 
-from __future__ import annotations
-
 import json
 import re
 import runpy

@@ -1,7 +1,5 @@
 """Who is told to stop in the middle of a turn, as Kubernetes does when it scales down."""
 
-from __future__ import annotations
-
 import json
 import signal
 from pathlib import Path

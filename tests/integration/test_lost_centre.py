@@ -1,7 +1,5 @@
 """A study in rounds, from the approvals to the loss of the centre with its broker."""
 
-from __future__ import annotations
-
 from dataclasses import astuple
 from pathlib import Path
 

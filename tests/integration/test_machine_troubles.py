@@ -1,7 +1,5 @@
 """A sample of ``tests.aggregator.machine_histories``, with real processes on RabbitMQ."""
 
-from __future__ import annotations
-
 import secrets
 import signal
 import subprocess

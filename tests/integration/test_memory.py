@@ -1,7 +1,5 @@
 """What a member sends does not decide how much memory the aggregator needs."""
 
-from __future__ import annotations
-
 import re
 import signal
 import time

@@ -1,7 +1,5 @@
 """``--metrics-port`` on real processes: each serves its own numbers, and they are the ledger's."""
 
-from __future__ import annotations
-
 import re
 import time
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A run whose processes have OAuth 2 tokens of a few seconds as passwords."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 

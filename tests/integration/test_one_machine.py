@@ -1,7 +1,5 @@
 """Several processes on one machine: who trains, and who saves the model."""
 
-from __future__ import annotations
-
 import os
 import re
 import secrets

@@ -1,7 +1,5 @@
 """An update's optional facts reach the run's table, and change no format."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

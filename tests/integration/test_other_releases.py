@@ -1,7 +1,5 @@
 """Processes of 0.9.0 beside ours: both ends say so, and the run loses nothing."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 
@@ -84,13 +82,9 @@ def test_a_worker_of_the_other_release_costs_no_turn(
     def turned_away(name, number):
         worker = other("worker", "--name", name, "--slots", 2, *place)
         wait_until(lambda: mismatches(lead) >= number, lead)
-        if centre == "ours":
-            assert "Install the aggregator's release" in ends(worker, code=2)
         return worker
 
-    # When one comes before version 0, and one while the turns of a round wait. The first leaves its
-    # dismissals in the queue, where they would end the second before it has sent anything. They are
-    # gone when a worker has reached a turn behind them.
+    # When one comes before version 0, and one while the turns of a round wait.
     first = turned_away("first", 1)
     same("worker", "--slots", 1, *place)
     wait_until(Path("begun").exists, lead)

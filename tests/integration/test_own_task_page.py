@@ -1,7 +1,5 @@
 """The tasks of docs/own-task.md, run as they stand there."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

@@ -3,8 +3,6 @@
 Trainings are cut short by the environment; the words are the pages'.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

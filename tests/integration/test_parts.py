@@ -1,7 +1,5 @@
 """kill -9 in the middle of models and updates that the broker takes in parts only."""
 
-from __future__ import annotations
-
 import random
 import time
 from pathlib import Path

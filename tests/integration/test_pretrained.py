@@ -3,8 +3,6 @@
 ``make test-pretrained`` installs what it needs into an environment of its own.
 """
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """What docs/protocol.md says is enough for clients that share no code with Fluffle."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """A model of the size of those in keras.applications trains over RabbitMQ."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

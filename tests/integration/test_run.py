@@ -1,7 +1,5 @@
 """``fluffle run`` as a person uses it: real training on real MNIST, in real processes."""
 
-from __future__ import annotations
-
 import signal
 from pathlib import Path
 

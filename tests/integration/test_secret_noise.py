@@ -1,7 +1,5 @@
 """Under the real clock, nobody can repeat the noise of DP-SGD."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

@@ -1,7 +1,5 @@
 """Whole runs over mutual TLS, and all that they leave: a password is nowhere in it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from urllib.parse import quote, quote_plus

@@ -1,7 +1,5 @@
 """Secure aggregation between real processes, each a user of least rights, killed in the middle."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from pathlib import Path
 

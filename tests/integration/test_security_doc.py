@@ -1,7 +1,5 @@
 """What docs/security.md tells a person to type does what it says."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

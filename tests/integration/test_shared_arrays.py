@@ -1,7 +1,5 @@
 """A user's code may reuse the arrays that it returns, and change the arrays that it receives."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 from typing import Any

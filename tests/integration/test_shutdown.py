@@ -1,7 +1,5 @@
 """Who is told to stop while the broker takes nothing leaves all the same, and nothing is lost."""
 
-from __future__ import annotations
-
 import json
 import signal
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """One experiment as a simulation, and as three sites on a real broker."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from pathlib import Path
 from typing import Any

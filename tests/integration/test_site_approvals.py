@@ -1,7 +1,5 @@
 """What an approval and a policy bind, on a real broker."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """A site that is added in the middle of a run, with a key that it made itself, on a real broker."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from urllib.parse import urlsplit

@@ -1,7 +1,5 @@
 """A site from its invitation to the end of a run, under its policy, on a real broker."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from urllib.parse import urlsplit

@@ -1,7 +1,5 @@
 """An approver on another computer uses the page of a running site."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Three sites on a real broker, one with another unit: statistics, metrics, and the kept model."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from urllib.parse import urlsplit

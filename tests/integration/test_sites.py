@@ -1,7 +1,5 @@
 """Resident clients as people run them: a process, a folder and a RabbitMQ user for each site."""
 
-from __future__ import annotations
-
 import importlib.util
 import secrets
 import shutil

@@ -1,7 +1,5 @@
 """The sites of experiments/sites.toml train a task without a study."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import signal

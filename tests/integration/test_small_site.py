@@ -1,7 +1,5 @@
 """A run goes on without a site that has too few patients."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Memory stays flat while an aggregator takes updates, and while a worker trains new clients."""
 
-from __future__ import annotations
-
 import gc
 import logging
 import sys

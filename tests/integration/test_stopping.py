@@ -1,7 +1,5 @@
 """A run that a person stops: it says so, and the line that it ends with goes on with it."""
 
-from __future__ import annotations
-
 import json
 import shlex
 import signal

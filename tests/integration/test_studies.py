@@ -1,7 +1,5 @@
 """A site that stays up while runs, tasks and decisions change, on a real broker."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The commands of docs/organiser.md and of three_hospitals.md, on a broker with TLS."""
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import json

@@ -1,7 +1,5 @@
 """Whole runs on PyTorch, in processes in which TensorFlow and Keras cannot be imported."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Traces of turns over real processes and a real broker, as a collector receives them."""
 
-from __future__ import annotations
-
 import signal
 import sqlite3
 from contextlib import closing

@@ -1,7 +1,5 @@
 """A Keras run that saves only what it has trained."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

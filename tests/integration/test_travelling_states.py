@@ -4,8 +4,6 @@ The task counts a client's trainings in its state. So the counted updates of eac
 1, 2, 3, and so on, whatever happens to workers, their folders and the leader.
 """
 
-from __future__ import annotations
-
 import json
 import shutil
 import signal

@@ -1,7 +1,5 @@
 """Machines whose task names no columns: each takes those of its file, and the centre compares."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """``fluffle verify`` on runs on RabbitMQ: killed in the middle, live, and gone back in time."""
 
-from __future__ import annotations
-
 import random
 import shutil
 import signal

@@ -1,7 +1,5 @@
 """The live page in a real browser, beside real processes on RabbitMQ."""
 
-from __future__ import annotations
-
 import shutil
 import time
 from contextlib import closing

@@ -1,7 +1,5 @@
 """What the live page and the report say in a real browser when something goes wrong."""
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

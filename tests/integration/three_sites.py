@@ -1,7 +1,5 @@
 """One task for three simulated clients and for three sites, without random numbers."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from pathlib import Path
 

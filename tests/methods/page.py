@@ -1,7 +1,5 @@
 """Runs the examples in examples/methods with the commands of docs/own-method.md."""
 
-from __future__ import annotations
-
 import json
 import shlex
 import shutil

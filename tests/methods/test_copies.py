@@ -1,7 +1,5 @@
 """A renamed copy of each of Fluffle's methods works as a user's file, and gives the same bytes."""
 
-from __future__ import annotations
-
 import inspect
 import shutil
 from pathlib import Path

@@ -1,7 +1,5 @@
 """DiLoCo as a setting against the frameworks' optimizers, and delayed Nesterov against DiLoCo."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Extras, orders and the evaluated model, between a user's strategy and a task in NumPy."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

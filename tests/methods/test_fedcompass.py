@@ -1,7 +1,5 @@
 """The example FedCompass, against a plain simulation of the algorithms in arXiv 2309.14675."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Submodels, sums and metrics of a user's method, with a Keras model."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

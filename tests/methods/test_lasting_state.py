@@ -1,7 +1,5 @@
 """What a user's strategy writes into its state lasts, or the strategy is told that it does not."""
 
-from __future__ import annotations
-
 import warnings
 from contextlib import closing
 from pathlib import Path

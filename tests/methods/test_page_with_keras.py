@@ -1,7 +1,5 @@
 """The examples of docs/own-method.md with a Keras model."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.methods.page import (

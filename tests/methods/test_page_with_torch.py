@@ -1,7 +1,5 @@
 """The examples of docs/own-method.md with a PyTorch model."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.methods.page import METHODS, check_scaffold, run_as_the_page_says, save_files

@@ -1,7 +1,5 @@
 """A simulation with a user's method stops and continues, among lost turns and a bad client."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Turns with a submodel, between a user's strategy and a task in NumPy."""
 
-from __future__ import annotations
-
 import base64
 import json
 import zlib

@@ -1,7 +1,5 @@
 """Submodels of PyTorch models, against narrow models and small adapters that train alone."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Writes the folder of a run with many workers and clients."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from fluffle.aggregator.coordinator.effects import MakeVersion, UpdateRecord

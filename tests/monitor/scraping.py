@@ -1,7 +1,5 @@
 """Serves an aggregator's metrics, and reads metrics and health checks over HTTP."""
 
-from __future__ import annotations
-
 import urllib.request
 from collections.abc import Iterator
 from contextlib import contextmanager

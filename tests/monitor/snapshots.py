@@ -1,7 +1,5 @@
 """A leader's snapshot, as tests of its readers need it."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from fluffle.schemas.wire.run_status import OpenTurn, QueueDepth, RunStatus

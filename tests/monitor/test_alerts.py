@@ -2,8 +2,6 @@
 evaluates the rules on what this aggregator really serves.
 """
 
-from __future__ import annotations
-
 import json
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """An evaluator's errors reach the live page, the status and the report."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

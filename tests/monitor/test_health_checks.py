@@ -1,7 +1,5 @@
 """Probes over HTTP: each path answers what it is asked, and no other does."""
 
-from __future__ import annotations
-
 import socket
 
 import pytest

@@ -1,7 +1,5 @@
 """The table by machine: what the leader records, the hours and the price, and all displays."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from pathlib import Path

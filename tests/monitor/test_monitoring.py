@@ -3,8 +3,6 @@
 Grafana and Prometheus themselves are not started here.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

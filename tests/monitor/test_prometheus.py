@@ -1,7 +1,5 @@
 """Metrics as Prometheus gets them: over HTTP, from a run, and in agreement with its ledger."""
 
-from __future__ import annotations
-
 import threading
 from pathlib import Path
 from typing import Any

@@ -4,8 +4,6 @@
 ``python -m tests.monitor.test_readings``.
 """
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from tempfile import TemporaryDirectory

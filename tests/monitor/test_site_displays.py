@@ -1,7 +1,5 @@
 """Each site's metrics, and the site that is far from the others, wherever a run is shown."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

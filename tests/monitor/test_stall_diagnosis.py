@@ -1,7 +1,5 @@
 """Why a run does not progress, as ``fluffle status`` and the live page say it."""
 
-from __future__ import annotations
-
 import time
 from typing import Any
 

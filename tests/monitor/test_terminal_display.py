@@ -1,7 +1,5 @@
 """What a person sees during a run."""
 
-from __future__ import annotations
-
 import io
 import logging
 from pathlib import Path

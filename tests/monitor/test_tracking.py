@@ -1,7 +1,5 @@
 """Curves in TensorBoard, MLflow and Weights & Biases, read back from what they have written."""
 
-from __future__ import annotations
-
 import json
 import os
 import struct

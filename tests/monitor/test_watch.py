@@ -1,7 +1,5 @@
 """``fluffle watch``: what its page is sent, and whom it answers."""
 
-from __future__ import annotations
-
 import http.client
 import json
 import shutil

@@ -1,7 +1,5 @@
 """Distributions of this tree, built in a copy, and environments that have them installed."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """``make test`` works without root, without a server, and in a path with a space."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """What a checkout needs on other machines: in WSL, and on the machines of the workflow."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from pathlib import Path

@@ -1,7 +1,5 @@
 """What is installed is one name, ``fluffle``, however it is built."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import subprocess

@@ -4,8 +4,6 @@ The development environment has all extras, so it hides a dependency that one of
 ``UV_PYTHON=python3.15`` chooses another Python.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import tempfile

@@ -1,7 +1,5 @@
 """Rules for the source that the contracts of import-linter cannot express."""
 
-from __future__ import annotations
-
 import re
 from graphlib import TopologicalSorter
 

@@ -1,7 +1,5 @@
 """What ``make`` installs, and when. A recorder stands in for pip."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

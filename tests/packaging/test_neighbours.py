@@ -1,7 +1,5 @@
 """A user's own files may have the names of our packages: each finds its own."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from pathlib import Path

@@ -3,8 +3,6 @@
 uv only resolves them here. Nothing is installed or run for another platform.
 """
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

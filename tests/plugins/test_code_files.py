@@ -1,7 +1,5 @@
 """The files behind a user's class are found, whatever other threads do."""
 
-from __future__ import annotations
-
 import ast
 import gc
 from pathlib import Path

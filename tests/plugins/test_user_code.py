@@ -1,7 +1,5 @@
 """Whatever a client's code says or raises ends one turn, and no worker, evaluator or aggregator."""
 
-from __future__ import annotations
-
 import logging
 import threading
 from collections.abc import Callable

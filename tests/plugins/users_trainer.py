@@ -1,7 +1,5 @@
 """A trainer that does once what a user's code might do."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any, ClassVar

@@ -1,7 +1,5 @@
 """Reports for several files of tests: drawing all figures of a report takes seconds."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

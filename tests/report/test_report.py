@@ -1,7 +1,5 @@
 """``fluffle report``: the numbers of known runs, in the tables and in what is drawn."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

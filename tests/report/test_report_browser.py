@@ -1,7 +1,5 @@
 """The report in a real browser, which notices what a reader would."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Runs that differ in their seed alone are one line with a band, one column, and are compared."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

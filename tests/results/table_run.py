@@ -1,7 +1,5 @@
 """A run on a table of patients, and new patients for its predictions."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 from typing import Any

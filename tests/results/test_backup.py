@@ -1,7 +1,5 @@
 """Copies of a run folder: made while it is led, restored, and led again."""
 
-from __future__ import annotations
-
 import shutil
 from contextlib import closing
 from pathlib import Path

@@ -1,7 +1,5 @@
 """``experiment.best_by`` chooses the best version and ends a run. Results say what they show."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import numpy as np

@@ -1,7 +1,5 @@
 """What comes out of a run: a Keras model, arrays, tables."""
 
-from __future__ import annotations
-
 import csv
 import json
 from contextlib import closing

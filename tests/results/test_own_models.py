@@ -1,7 +1,5 @@
 """If clients keep weights, their own models are the result, in every place that shows one."""
 
-from __future__ import annotations
-
 import io
 
 import numpy as np

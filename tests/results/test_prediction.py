@@ -1,7 +1,5 @@
 """A run stores the encoding of its table, and predicts from raw rows with every kind of task."""
 
-from __future__ import annotations
-
 import json
 import re
 from functools import partial

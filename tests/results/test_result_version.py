@@ -1,7 +1,5 @@
 """The model that a user gets is the one whose figures the run reports."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

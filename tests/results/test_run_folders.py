@@ -1,7 +1,5 @@
 """Folders of new runs: one for each, and none for a run that was refused."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest

@@ -1,7 +1,5 @@
 """No command replaces an input, however a run has read it and however its path is spelled."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Iterator

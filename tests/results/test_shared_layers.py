@@ -1,7 +1,5 @@
 """A Keras model that a run has returned never changes in silence."""
 
-from __future__ import annotations
-
 import warnings
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Names that mean something elsewhere: to a spreadsheet, to Matplotlib, to LaTeX, to Markdown."""
 
-from __future__ import annotations
-
 import csv
 import warnings
 from html import escape

@@ -1,7 +1,5 @@
 """A run's two baselines, compared with trainings that use only NumPy."""
 
-from __future__ import annotations
-
 import csv
 import io
 from pathlib import Path

@@ -1,7 +1,5 @@
 """``training.engine = "auto"``: chosen once, said, written down."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

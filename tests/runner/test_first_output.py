@@ -1,7 +1,5 @@
 """What a newcomer reads during the first run."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

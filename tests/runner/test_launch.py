@@ -1,7 +1,5 @@
 """The steps from an experiment to its first turn."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """A run stores its code and a description of its data, and notices when they change."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import shutil

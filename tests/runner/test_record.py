@@ -1,7 +1,5 @@
 """A run folder says what the run was: its experiment as a file that runs, and what it ran with."""
 
-from __future__ import annotations
-
 import json
 import os
 from pathlib import Path

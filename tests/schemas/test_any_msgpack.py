@@ -1,7 +1,5 @@
 """However an encoder spells an update, it is the same update."""
 
-from __future__ import annotations
-
 import struct
 
 import msgpack

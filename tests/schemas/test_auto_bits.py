@@ -1,7 +1,5 @@
 """The arithmetic of ``transfer.bits = "auto"``, for generated models and damaged bytes."""
 
-from __future__ import annotations
-
 import copy
 import tracemalloc
 from compression import zstd

@@ -1,7 +1,5 @@
 """Whatever is encoded comes back as it was, without a copy."""
 
-from __future__ import annotations
-
 import tracemalloc
 from typing import Any
 

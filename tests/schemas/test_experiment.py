@@ -1,7 +1,5 @@
 """The experiment file: defaults, bounds, and what cannot go together."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import tomllib

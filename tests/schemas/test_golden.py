@@ -1,7 +1,5 @@
 """The bytes of schema 1 never change: ``golden/*.bin``, written by ``golden/make.py``."""
 
-from __future__ import annotations
-
 import importlib.util
 from pathlib import Path
 from typing import Any

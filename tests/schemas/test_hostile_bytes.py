@@ -1,7 +1,5 @@
 """Whatever the bytes, the answer is a message or DecodeError, and memory stays small."""
 
-from __future__ import annotations
-
 import struct
 import tracemalloc
 from collections.abc import Callable

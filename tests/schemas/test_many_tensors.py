@@ -1,7 +1,5 @@
 """A file of a run folder holds more tensors than a message: a strategy keeps several of each."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

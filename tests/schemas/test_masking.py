@@ -1,7 +1,5 @@
 """Masks and seals: golden vectors by an independent script, and sums that are exact."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A model in fewer bits, and the header with the progress of a transfer."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 from hypothesis import given, settings

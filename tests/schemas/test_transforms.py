@@ -1,7 +1,5 @@
 """What is done to an update on its way out, and undone at the server."""
 
-from __future__ import annotations
-
 import math
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A task that uses all that must reach another process, and that can misbehave on request."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from pathlib import Path

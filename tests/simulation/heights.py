@@ -1,7 +1,5 @@
 """A task whose clients move towards the means of their own numbers."""
 
-from __future__ import annotations
-
 import numpy as np
 
 import fluffle as fl

@@ -1,7 +1,5 @@
 """Whole virtual runs of a task that costs nothing, for tests of time and turns."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Simulations that stop and continue, with a task whose result depends on everything."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from pathlib import Path
 from typing import Any

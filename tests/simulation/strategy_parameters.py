@@ -1,7 +1,5 @@
 """Parameters with which each strategy runs in a small simulation."""
 
-from __future__ import annotations
-
 from typing import Any
 
 #: What they cannot do without, and what suits so short a run.

@@ -1,7 +1,5 @@
 """Turns go to clients that are there: what that is worth, and that time moves on to the next."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Trainings that share a step: which do never depends on the real clock."""
 
-from __future__ import annotations
-
 import random
 import time
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """The values of a checkpoint are data."""
 
-from __future__ import annotations
-
 import io
 import json
 from collections import Counter, deque

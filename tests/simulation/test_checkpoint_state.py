@@ -1,7 +1,5 @@
 """A checkpoint has the whole state of a simulation."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from contextlib import closing, suppress

@@ -1,7 +1,5 @@
 """Compressed and noisy updates through whole runs: what travels, what is undone, what is kept."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """How much disk space a simulation needs, in multiples of its model."""
 
-from __future__ import annotations
-
 import errno
 import os
 import re

@@ -1,7 +1,5 @@
 """With every engine, a simulation that stops has the bytes of one that does not."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

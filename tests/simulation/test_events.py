@@ -1,7 +1,5 @@
 """Scheduled events and their log."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from fluffle.simulation.events import Clock, EventLog, Events

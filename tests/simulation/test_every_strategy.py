@@ -1,7 +1,5 @@
 """Every strategy, from its experiment file to a model that has learned something."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

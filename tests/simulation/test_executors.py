@@ -1,7 +1,5 @@
 """Processes as an executor: arrays, common values, errors and memory."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

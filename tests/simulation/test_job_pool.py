@@ -1,7 +1,5 @@
 """The pool: most urgent first, a bounded backlog, errors where they are waited for."""
 
-from __future__ import annotations
-
 import heapq
 import random
 import threading

@@ -1,7 +1,5 @@
 """A checkpoint knows how many of their planned trainings the clients have done."""
 
-from __future__ import annotations
-
 import pytest
 
 from fluffle.aggregator.ledger.view import open_ledger

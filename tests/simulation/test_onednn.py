@@ -1,7 +1,5 @@
 """A run keeps the kernels with which it began. TensorFlow chooses them once in each process."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -1,7 +1,5 @@
 """The simulator hands over messages without queues, and the ledger records what a real run has."""
 
-from __future__ import annotations
-
 from contextlib import closing
 
 import pytest

@@ -1,7 +1,5 @@
 """A private run as a whole: recomputed by who has its folder, reported with what it reveals."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

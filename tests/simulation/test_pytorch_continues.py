@@ -1,7 +1,5 @@
 """With PyTorch, a simulation that stops has the bytes of one that does not."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """A simulation in threads, in processes and on a cluster gives the same bytes."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """A simulation continues from its checkpoint, or says why it begins again."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

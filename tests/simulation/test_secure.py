@@ -1,7 +1,5 @@
 """Secure runs as a whole, under the virtual clock: as plain ones, up to fixed point."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing
 from math import sqrt

@@ -1,7 +1,5 @@
 """Trainings that stop when their base has become too old (Ringmaster's Algorithm 5; stragglers)."""
 
-from __future__ import annotations
-
 from collections import Counter
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """All that travels is counted: what counts in a version, what comes too late, what is lost."""
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from collections.abc import Iterator

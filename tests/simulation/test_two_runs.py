@@ -1,7 +1,5 @@
 """Two runs in one process, whose files have the same names in different folders."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Runs under the virtual clock: the same bytes however they are executed, and time as modelled."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 from pathlib import Path

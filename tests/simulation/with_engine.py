@@ -2,8 +2,6 @@
 and the run "parts" with stops. A process has one engine, so each engine needs its own process.
 """
 
-from __future__ import annotations
-
 import sys
 from functools import cache
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A site with a logistic task, which trains once and gets the last version."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any

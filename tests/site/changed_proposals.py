@@ -1,7 +1,5 @@
 """Proposals that differ from an earlier one."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A study that declares columns, and a site's table for it."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from fluffle.organiser.studies.proposals import study_of

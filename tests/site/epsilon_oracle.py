@@ -1,7 +1,5 @@
 """Computes a patient's epsilon without Fluffle's accountant."""
 
-from __future__ import annotations
-
 import dp_accounting
 
 from fluffle.schemas.privacy_accounting import dp_sgd_noise

@@ -1,7 +1,5 @@
 """A site with a task of its own, real children and a table that a test changes."""
 
-from __future__ import annotations
-
 import json
 import threading
 from collections.abc import Callable, Iterator

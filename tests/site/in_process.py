@@ -1,7 +1,5 @@
 """Lets a site compute in the test's process, for tests that bring their own trainer or clock."""
 
-from __future__ import annotations
-
 from fluffle.site.training_process.launcher import Launcher
 from fluffle.site.training_process.protocol import Failure, Load, Loaded, Open, SitePlan
 from fluffle.site.training_process.request_handlers import RequestHandler

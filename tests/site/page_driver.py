@@ -1,7 +1,5 @@
 """A person in front of a site's page."""
 
-from __future__ import annotations
-
 import json
 import threading
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Policies for tests that are not about the sandbox, and so must pass without bubblewrap."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

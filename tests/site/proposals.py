@@ -1,7 +1,5 @@
 """Proposes studies to a site, and approves them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Models as a site receives them, also after the aggregator's restart."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

@@ -1,7 +1,5 @@
 """A site's service, and a leader that publishes what a test says."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from dataclasses import dataclass, field

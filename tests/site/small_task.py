@@ -1,7 +1,5 @@
 """The source of a small task for a site."""
 
-from __future__ import annotations
-
 TASK = """
 import numpy as np
 

@@ -1,7 +1,5 @@
 """A task in NumPy for sites with tables, and data for it."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

@@ -1,7 +1,5 @@
 """While a round waits for a slow site, the others spend nothing more."""
 
-from __future__ import annotations
-
 import queue
 import threading
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The AUC from sites' bins, against a count of all pairs, and which bins may leave a site."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

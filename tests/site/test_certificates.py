@@ -1,7 +1,5 @@
 """A key that is made at the site, and a certificate that goes with it and with nothing else."""
 
-from __future__ import annotations
-
 import stat
 from pathlib import Path
 

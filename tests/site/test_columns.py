@@ -1,7 +1,5 @@
 """A study's declared columns: the fit of a site's table, its mapping, and the run's scales."""
 
-from __future__ import annotations
-
 import tomllib
 from contextlib import closing, suppress
 from pathlib import Path

@@ -1,7 +1,5 @@
 """``fluffle site`` and ``fluffle audit``: from an invitation to a log that can be checked."""
 
-from __future__ import annotations
-
 import csv
 import hashlib
 import json

@@ -1,7 +1,5 @@
 """Approving on the host of a site that runs in a container."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

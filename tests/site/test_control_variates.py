@@ -1,7 +1,5 @@
 """What a site's people see and decide about SCAFFOLD, and what is never proposed to them."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A site's state follows its counted updates, whatever happens to either side."""
 
-from __future__ import annotations
-
 import random
 import shutil
 from pathlib import Path

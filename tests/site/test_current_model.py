@@ -1,7 +1,5 @@
 """The model that a machine uses follows the run, but never to a clearly worse version."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

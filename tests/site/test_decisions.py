@@ -1,7 +1,5 @@
 """What a further decision keeps of the earlier ones, and what it ends."""
 
-from __future__ import annotations
-
 import json
 from contextlib import closing
 from itertools import product

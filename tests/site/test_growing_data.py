@@ -1,7 +1,5 @@
 """A running site follows the files of its own task."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.integration.processes import wait_until

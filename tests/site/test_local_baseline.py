@@ -1,7 +1,5 @@
 """A site compares the last version with training alone, and shares the bins of its scores."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

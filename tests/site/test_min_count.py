@@ -1,7 +1,5 @@
 """Nothing that comes from fewer patients than the policy's minimum leaves a site."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 

@@ -1,7 +1,5 @@
 """The last version at a site: a Keras model that loads, with the site's own layers."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A study's packages, from the organiser's file to the person who approves."""
 
-from __future__ import annotations
-
 import json
 from importlib.metadata import version
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The site's page, in a browser, and what it says has left the site."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import sqlite3

@@ -1,7 +1,5 @@
 """The site's page and its commands tell the truth after any decisions, runs and typing errors."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

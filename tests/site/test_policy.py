@@ -1,7 +1,5 @@
 """What a site's policy lets through, what its gate withholds, and the log in which all of it is."""
 
-from __future__ import annotations
-
 import errno
 import itertools
 import json

@@ -1,7 +1,5 @@
 """What a site tells about its progress, and how it leaves."""
 
-from __future__ import annotations
-
 import os
 import signal
 import threading

@@ -1,7 +1,5 @@
 """A person sees what has changed since an earlier version of a study."""
 
-from __future__ import annotations
-
 from dataclasses import fields
 from typing import Any
 

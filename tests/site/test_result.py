@@ -1,7 +1,5 @@
 """A site stores the run's result, and its report has the figures of the model beside it."""
 
-from __future__ import annotations
-
 import json
 import threading
 from pathlib import Path

@@ -1,7 +1,5 @@
 """What a site does when the organiser takes a proposal back."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """What a person reads about a study of several runs, and what the site then tries."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

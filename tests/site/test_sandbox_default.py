@@ -1,7 +1,5 @@
 """Only a site turns its sandbox off, and it hears before an approval if none can start."""
 
-from __future__ import annotations
-
 import stat
 from pathlib import Path
 

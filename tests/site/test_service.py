@@ -1,7 +1,5 @@
 """A resident client's service, against the aggregator's, on the embedded broker."""
 
-from __future__ import annotations
-
 import threading
 from pathlib import Path
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """A site that a service manager starts, and that somebody stops."""
 
-from __future__ import annotations
-
 import shlex
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Sites find one encoding by statistics, train only with it, and store it beside the model."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

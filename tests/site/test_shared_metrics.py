@@ -1,7 +1,5 @@
 """Which metrics of held-out examples the gate lets out."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The properties of the table of a site's states."""
 
-from __future__ import annotations
-
 from typing import get_args
 
 import pytest

@@ -1,7 +1,5 @@
 """What a site tells about its examples, what it withholds, and what the organiser makes of it."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

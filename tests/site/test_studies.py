@@ -1,7 +1,5 @@
 """Studies at a site: what a proposal may contain, the decisions, and which code then runs."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import sys

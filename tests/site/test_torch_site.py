@@ -1,7 +1,5 @@
 """A site with a PyTorch model: the model that it keeps, and its statistics."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

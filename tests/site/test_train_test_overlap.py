@@ -1,7 +1,5 @@
 """A site notices held-out examples on which it has trained, however its task splits."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """A user's weights come back from a run in their own form, or are refused in one line."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

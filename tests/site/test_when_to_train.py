@@ -1,7 +1,5 @@
 """When a site trains a model, and when it waits."""
 
-from __future__ import annotations
-
 import pytest
 
 from fluffle.schemas.decoded_headers import ModelHeaders

@@ -1,7 +1,5 @@
 """The errors of a study stay at the site until a person releases one."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from pathlib import Path

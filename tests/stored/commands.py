@@ -1,7 +1,5 @@
 """Commands in this process, so that many cost one start."""
 
-from __future__ import annotations
-
 import contextlib
 import io
 import json

@@ -1,7 +1,5 @@
 """Run folders with a ledger of format 0: each is read, verified, replayed, copied and resumed."""
 
-from __future__ import annotations
-
 import gzip
 import json
 import shutil

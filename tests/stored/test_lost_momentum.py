@@ -1,7 +1,5 @@
 """A run of 0.7.0 whose strategy stores its momentum in a formula, where that release lost it."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Programs of release 0.2.0 whose own members have names that 0.3.0 gave a meaning."""
 
-from __future__ import annotations
-
 import sqlite3
 from contextlib import closing
 from pathlib import Path

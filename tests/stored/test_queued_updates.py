@@ -1,7 +1,5 @@
 """Updates of 0.9.0 that wait on the broker while the centre is upgraded."""
 
-from __future__ import annotations
-
 import json
 from contextlib import closing
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A run keeps the rules by which its release has read files and held out rows."""
 
-from __future__ import annotations
-
 import json
 import os
 import runpy

@@ -2,8 +2,6 @@
 and otherwise with the strategy that it had got.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

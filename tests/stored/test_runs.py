@@ -1,7 +1,5 @@
 """A run of each format of checkpoints, formulas and clients' states opens and continues."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import subprocess

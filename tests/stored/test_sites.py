@@ -1,7 +1,5 @@
 """A site keeps its keys, approvals, mappings, audit log and account in each of their formats."""
 
-from __future__ import annotations
-
 import re
 import shutil
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A sweep of each format of plans opens and continues."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from pathlib import Path

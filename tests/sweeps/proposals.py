@@ -1,7 +1,5 @@
 """Reads the proposals of a sweep as sites do."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from fluffle.broker import Envelope

@@ -1,7 +1,5 @@
 """A sweep gives the same runs in this process, in other processes and on a cluster."""
 
-from __future__ import annotations
-
 import errno
 import signal
 import socket

@@ -1,7 +1,5 @@
 """Successive halving: the best by validation examples go on, with all seeds; and budgets."""
 
-from __future__ import annotations
-
 import json
 import signal
 import subprocess

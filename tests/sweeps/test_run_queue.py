@@ -1,7 +1,5 @@
 """Histories of a sweep's hosts. Their oracle is the result of one healthy machine."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Sweeps: every combination with every seed, each run once, whatever ends the sweep meanwhile."""
 
-from __future__ import annotations
-
 import csv
 import io
 import json

@@ -1,7 +1,5 @@
 """A sweep that tunes chooses on validation examples, and repeats its choice with other seeds."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import shutil

@@ -1,7 +1,5 @@
 """Unfinished runs are named, and count in no mean and no ranking."""
 
-from __future__ import annotations
-
 import csv
 import json
 import shutil

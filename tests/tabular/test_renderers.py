@@ -1,7 +1,5 @@
 """A reader of each format finds the text that the table was given."""
 
-from __future__ import annotations
-
 import csv
 import io
 import json

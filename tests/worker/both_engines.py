@@ -5,8 +5,6 @@ word ``deeper`` that of the cases which take longer, with ``algorithms`` what th
 client algorithm give.
 """
 
-from __future__ import annotations
-
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path

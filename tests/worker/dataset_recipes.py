@@ -1,7 +1,5 @@
 """Recipes of a tiny data set, with sources that work or fail."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

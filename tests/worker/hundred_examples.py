@@ -1,7 +1,5 @@
 """A task with a hundred examples of five people."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

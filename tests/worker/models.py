@@ -1,7 +1,5 @@
 """Small models of every kind that works, as users' own tasks."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any

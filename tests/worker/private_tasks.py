@@ -1,7 +1,5 @@
 """Small tasks and plans for the tests of DP-SGD."""
 
-from __future__ import annotations
-
 from typing import Any
 from weakref import WeakValueDictionary
 

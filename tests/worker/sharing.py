@@ -1,7 +1,5 @@
 """What the slots of a test's worker share."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from fluffle.broker import WorkerPort

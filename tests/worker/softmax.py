@@ -1,7 +1,5 @@
 """An oracle for client-side algorithms: softmax regression on digits with NumPy, in float64."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Data sets: formats, the check by number, the cache, and real fetches over real networks."""
 
-from __future__ import annotations
-
 import codecs
 import hashlib
 import http.server

@@ -1,7 +1,5 @@
 """Devices: four axes, each a function of (seed, client, turn, time), distributed as stated."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

@@ -4,8 +4,6 @@ The library takes a folder in the current folder for a repository of the same na
 use the hub's names, and send no request.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from dataclasses import replace

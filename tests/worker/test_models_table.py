@@ -1,7 +1,5 @@
 """Each kind of model trains, aggregates, exports, resumes and compresses."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 from functools import cache

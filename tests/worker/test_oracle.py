@@ -1,7 +1,5 @@
 """A client's turn is what Keras's own ``fit`` does: ``make oracle`` draws thousands of settings."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

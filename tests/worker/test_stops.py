@@ -1,7 +1,5 @@
 """A training that is stopped: by its slot under the real clock, and within TensorFlow's loop."""
 
-from __future__ import annotations
-
 import threading
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Random streams of clients: independent over clients, turns, versions and purposes, everywhere."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from itertools import product

@@ -1,7 +1,5 @@
 """A plan with a key that this release does not know: both sides are told its name."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

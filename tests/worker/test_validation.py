@@ -1,7 +1,5 @@
 """The validation part: what decisions are made on, and no client trains on."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Models that take batches of one size alone: what is too short for one is left out, and named."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

@@ -3,8 +3,6 @@
 They are for tests that check what a program computes, not how fast it runs.
 """
 
-from __future__ import annotations
-
 from functools import cache
 
 import pytest

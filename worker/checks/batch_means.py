@@ -3,8 +3,6 @@
 The mean of such a metric over the batches is not its value for all examples.
 """
 
-from __future__ import annotations
-
 import math
 import warnings
 from collections.abc import Callable, Iterable, Mapping

@@ -4,8 +4,6 @@ A new form of data puts what it states into a ``Description``, and needs a case 
 ``tests/worker/data/test_ways_in.py``.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """Checks before a run whether a task's examples can be divided among the clients."""
 
-from __future__ import annotations
-
 import numpy as np
 
 from fluffle.schemas import Experiment

@@ -6,8 +6,6 @@ find training examples among the test examples, it also compares the stored arra
 rows, up to 1 GB or 500,000 cells.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import combinations
 from typing import Any

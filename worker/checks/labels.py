@@ -3,8 +3,6 @@
 Keras reports many mistakes in examples late or in unclear words, and some mistakes not at all.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from typing import TYPE_CHECKING, Any

@@ -1,7 +1,5 @@
 """Checks before a run whether a task's metrics can be sent, and whether they fit the experiment."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Gives examples the columns and the class numbers of the task, or of the training examples."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Mapping, Sequence
 from dataclasses import replace

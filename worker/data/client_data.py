@@ -1,7 +1,5 @@
 """``ClientData`` has the examples of several clients. Functions such as ``read_csv`` return it."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress

@@ -4,8 +4,6 @@ Values are compared in tables with up to 200 columns, and among up to 100 client
 rows.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 from itertools import islice

@@ -3,8 +3,6 @@
 The readers of tables and the check of a script's data frames ask here, and add their own remedies.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

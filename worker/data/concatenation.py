@@ -1,7 +1,5 @@
 """Joins the examples of several clients, which may have several inputs or outputs."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterator, Mapping
 from dataclasses import replace

@@ -6,8 +6,6 @@ Copies have no such neighbours. So in data with very few columns, copies are fou
 set states them. All processes find the same copies.
 """
 
-from __future__ import annotations
-
 import math
 from itertools import pairwise
 from zlib import crc32

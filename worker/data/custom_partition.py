@@ -1,7 +1,5 @@
 """Runs a user's partition: a class in a file beside the experiment, or in an installed package."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any, Protocol
 

@@ -1,7 +1,5 @@
 """Data frames of pandas, Polars or Arrow as examples. Their columns are matched by name."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Sequence
 from decimal import Decimal

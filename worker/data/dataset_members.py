@@ -1,7 +1,5 @@
 """Finds the data sets behind PyTorch's ``Subset`` and ``ConcatDataset``, and reads no item."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 

@@ -4,8 +4,6 @@ If dates can be read in two ways, the user is asked for ``time_format=``. Years 
 1969 to 2068. Weeks such as 2022-W07 have the format ``%G-W%V`` (ISO) or ``%Y-W%W``.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Callable, Iterable, Iterator

@@ -5,8 +5,6 @@ that lacks a class would train with wrong labels, without any error. The order o
 the same problem.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any

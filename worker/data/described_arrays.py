@@ -5,8 +5,6 @@ some libraries refuse it. The description hangs on their memory, to which every 
 ``base``. Copies and computed arrays have none.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """What is known about examples besides their values, and examples that carry this description."""
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Mapping
 from dataclasses import dataclass, field

@@ -3,8 +3,6 @@
 The caller decides which aspects it refuses, of which it warns, and which it can match by name.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Literal, NamedTuple

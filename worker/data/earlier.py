@@ -5,8 +5,6 @@ carries its share of the description. And they read ``test.csv`` without ``like=
 numbers of ``train.csv``, so classes are also found by the name of a file.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from fluffle.worker.data.described_arrays import description_in

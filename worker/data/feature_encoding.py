@@ -1,7 +1,5 @@
 """A table's features before they are encoded. It learns an encoding, and applies one."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace

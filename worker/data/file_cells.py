@@ -1,7 +1,5 @@
 """The cells of a study's table that are files, and the rows that a data set gets."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import Any

@@ -1,7 +1,5 @@
 """Says when the files of a task should be read again."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Iterable, Iterator

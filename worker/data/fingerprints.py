@@ -1,7 +1,5 @@
 """Measures examples for a run's description: their number, type, range and fingerprint."""
 
-from __future__ import annotations
-
 import hashlib
 import math
 from typing import Any

@@ -1,7 +1,5 @@
 """What an experiment says about a task's split: the fold, and the clients that only validate."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Decides which examples belong to the same patient, device or author."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from functools import cached_property, lru_cache

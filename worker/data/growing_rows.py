@@ -5,8 +5,6 @@ later row follows from its hash alone. So the memory never grows, and a row that
 old side. A row is its inputs and its target, and equal rows are told apart by their order.
 """
 
-from __future__ import annotations
-
 import hashlib
 import time
 from collections import Counter

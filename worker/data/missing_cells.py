@@ -1,7 +1,5 @@
 """The texts that stand for a missing value."""
 
-from __future__ import annotations
-
 import re
 
 #: Texts that programs write for a missing value.

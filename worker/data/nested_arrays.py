@@ -3,8 +3,6 @@
 The first axis of each array counts the examples.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, NamedTuple
 

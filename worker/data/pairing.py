@@ -2,8 +2,6 @@
 belong together.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Mapping
 from typing import Any

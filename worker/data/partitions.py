@@ -7,8 +7,6 @@ examples of a client. If a natural partition has fewer clients than owners, the 
 examples are left out.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Sequence
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """Converts numbers to float32 only if this keeps their whole part, as codes and times need."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

@@ -4,8 +4,6 @@ A script usually reads its files before it calls ``fl.run``, and logging is stil
 line waits until the task returns its examples.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Mapping
 

@@ -3,8 +3,6 @@
 Users call readers as plain functions, so one context variable leads to this value.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar

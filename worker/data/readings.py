@@ -5,8 +5,6 @@ They belong to the task whose code has read the file. A script reads before it h
 it has read since its last run belongs to the tasks that it then makes or first uses.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar

@@ -1,7 +1,5 @@
 """Finds the spellings of one word, such as ``M`` and ``m``, and sorts words."""
 
-from __future__ import annotations
-
 import re
 import unicodedata
 from collections.abc import Iterable, Mapping, Sequence

@@ -4,8 +4,6 @@ If groups are combined with classes or times, a group counts with its rarest cla
 earliest time.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass

@@ -5,8 +5,6 @@ clients, the test data and the task's ``classes`` number them differently. It ca
 user's code has corrected the labels.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping
 from contextlib import suppress

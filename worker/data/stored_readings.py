@@ -1,7 +1,5 @@
 """How a run has read its files before a restart, so that readers can do the same again."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

@@ -4,8 +4,6 @@ Fluffle looks for the data in the cache first, then in the folders of other tool
 network, including package indexes. Fluffle checks every value, wherever the data come from.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import partial
 from pathlib import Path

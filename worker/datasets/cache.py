@@ -1,7 +1,5 @@
 """The cache has a folder of ``.npy`` files for each complete data set."""
 
-from __future__ import annotations
-
 import json
 import logging
 import os

@@ -5,8 +5,6 @@ file of the user (``fluffle data fetch cifar10 --from cifar-10-python.tar.gz``).
 author states no licence.
 """
 
-from __future__ import annotations
-
 import hashlib
 import tarfile
 from pathlib import Path

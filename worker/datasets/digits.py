@@ -4,8 +4,6 @@ The digits (Alpaydin and Kaynak, UCI 1998) come with scikit-learn, under the BSD
 enough for a first run.
 """
 
-from __future__ import annotations
-
 import gzip
 import importlib.util
 import io

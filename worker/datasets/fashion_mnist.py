@@ -3,8 +3,6 @@
 Fashion-MNIST has the format of MNIST, but is harder to learn. MIT licence.
 """
 
-from __future__ import annotations
-
 import gzip
 from pathlib import Path
 

@@ -7,8 +7,6 @@ and its code). FLamby takes UCI's Heart Disease (Janosi, Steinbrunn, Pfisterer, 
 patient from Cleveland. This module corrects the mistake.
 """
 
-from __future__ import annotations
-
 import csv
 import io
 import zipfile

@@ -1,7 +1,5 @@
 """Reads two file formats of data sets: idx and pickle. Pickles cannot run code here."""
 
-from __future__ import annotations
-
 import io
 import math
 import pickle

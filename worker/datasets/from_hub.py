@@ -9,8 +9,6 @@ without ``extra``. A tenth of each FEMNIST writer's characters are test examples
 "natural", N clients are a fixed random sample of the writers.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 

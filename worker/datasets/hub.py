@@ -1,7 +1,5 @@
 """Reads the columns of a Hugging Face data set as arrays. The library ``datasets`` fetches it."""
 
-from __future__ import annotations
-
 import glob
 import math
 from collections.abc import Sequence

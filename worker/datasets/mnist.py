@@ -3,8 +3,6 @@
 MNIST's authors state no licence. So Fluffle does not include the data set, but fetches it.
 """
 
-from __future__ import annotations
-
 import gzip
 import tarfile
 import zipfile

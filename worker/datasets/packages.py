@@ -3,8 +3,6 @@
 npm, pip and apt use the package indexes that this machine is configured for.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import shutil

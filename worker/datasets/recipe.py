@@ -1,7 +1,5 @@
 """A data set's recipe: its arrays, their hashes, and its sources."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass

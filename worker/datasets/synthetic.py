@@ -15,8 +15,6 @@ Alpha has no effect on the labels, so only beta makes the devices' data differ. 
 far more examples than others, so report the mean of several seeds.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import numpy as np

@@ -4,8 +4,6 @@ Burns et al. 2018 (arXiv 1802.01489): each person did 7 exercises with each arm.
 recordings has 20 repetitions. The copy comes from the wheel of seglearn, under its BSD licence.
 """
 
-from __future__ import annotations
-
 import io
 import zipfile
 from collections import defaultdict

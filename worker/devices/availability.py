@@ -1,7 +1,5 @@
 """Availability of clients: the next time at which a client can start."""
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_right
 from collections import defaultdict

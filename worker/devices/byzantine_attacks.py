@@ -4,8 +4,6 @@ Experiments on robust strategies need Byzantine clients. These clients train lik
 and then send false values.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import lru_cache, partial
 

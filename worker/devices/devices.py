@@ -2,8 +2,6 @@
 part takes, and whether the update arrives.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass

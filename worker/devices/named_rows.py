@@ -1,7 +1,5 @@
 """Finds the clients that the rows of a device table name."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Sequence
 

@@ -2,8 +2,6 @@
 earlier random numbers.
 """
 
-from __future__ import annotations
-
 import numpy as np
 
 #: The purposes of random numbers. The generator's seed contains the purpose's place in this list.

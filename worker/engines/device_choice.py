@@ -1,7 +1,5 @@
 """Tells on which device this process trains, insists on a GPU, and chooses among several."""
 
-from __future__ import annotations
-
 import logging
 import os
 import secrets

@@ -1,7 +1,5 @@
 """Decides which checks precede a run with ``[dp_sgd]``, in a simulation and at a site."""
 
-from __future__ import annotations
-
 from typing import cast
 
 from fluffle.base.errors import describe

@@ -4,8 +4,6 @@ If the task cannot be trained, or if the run would ignore a part of it, the user
 the reason.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from fluffle.schemas import Experiment, Plan

@@ -11,8 +11,6 @@ With ten workers on a GPU of 16 GB, each process usually has 1 GB left for its C
 model and its trainings. Fluffle does not limit these.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterable, Sequence
 from weakref import WeakKeyDictionary

@@ -1,7 +1,5 @@
 """Before a worker trains on a GPU, runs one step of the task there."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from fluffle.base.errors import reraise_if_fatal

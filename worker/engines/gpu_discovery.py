@@ -4,8 +4,6 @@ The driver reads ``CUDA_VISIBLE_DEVICES`` only once in a process, and does not s
 short separate process asks for the GPUs. It runs this file, which imports nothing of Fluffle.
 """
 
-from __future__ import annotations
-
 import ctypes
 import json
 import os

@@ -1,7 +1,5 @@
 """Tells an error of the GPU from an error of the task, and names its cause and a remedy."""
 
-from __future__ import annotations
-
 import re
 import sys
 from collections.abc import Iterator

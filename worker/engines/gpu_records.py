@@ -1,7 +1,5 @@
 """Lets the processes on one GPU tell each other facts, through files in the user's state folder."""
 
-from __future__ import annotations
-
 import logging
 
 from fluffle.base.logs import WarnOnce

@@ -1,7 +1,5 @@
 """Checks whether the libraries for training are installed."""
 
-from __future__ import annotations
-
 import sys
 from importlib.machinery import PathFinder
 

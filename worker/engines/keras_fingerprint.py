@@ -1,7 +1,5 @@
 """Measures what a Keras task does on one batch."""
 
-from __future__ import annotations
-
 import math
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Checks before a run whether a Keras model has a loss for examples without targets."""
 
-from __future__ import annotations
-
 import keras
 
 from fluffle.schemas import UserError

@@ -4,8 +4,6 @@ With a driver that is older than the CUDA release, NVIDIA promises only a limite
 https://docs.nvidia.com/deploy/cuda-compatibility/minor-version-compatibility.html
 """
 
-from __future__ import annotations
-
 import re
 from importlib import metadata
 from pathlib import Path

@@ -7,8 +7,6 @@ began. TensorFlow reads its variable once, while it is imported.
 A *setting* is True, False, or None for what TensorFlow does without Fluffle.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import sys

@@ -1,7 +1,5 @@
 """How many processes that train fit into this machine's memory and GPUs."""
 
-from __future__ import annotations
-
 import psutil
 
 from fluffle.base.memory import memory

@@ -4,8 +4,6 @@ Each process has a record, and locks a file beside it for as long as it lives. T
 lock when the process ends in any way, so the record of a killed process does not count.
 """
 
-from __future__ import annotations
-
 import json
 import secrets
 from collections.abc import Callable, Iterator

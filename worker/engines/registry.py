@@ -5,8 +5,6 @@ also belongs in ``schemas/tables/training.py``, because aggregators check experi
 package.
 """
 
-from __future__ import annotations
-
 import os
 
 from fluffle.schemas import Plan, UserError

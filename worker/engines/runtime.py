@@ -1,7 +1,5 @@
 """Sets up an engine for a process, so that it logs little and uses one core per training."""
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import importlib

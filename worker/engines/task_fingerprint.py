@@ -2,8 +2,6 @@
 continues notices other layers or first weights, which the values in the code do not show.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable
 

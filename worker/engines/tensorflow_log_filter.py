@@ -1,7 +1,5 @@
 """Hides what TensorFlow's C++ code prints when it starts, except what it says about a GPU."""
 
-from __future__ import annotations
-
 import logging
 import os
 import re

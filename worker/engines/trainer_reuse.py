@@ -7,8 +7,6 @@ the same results as in separate processes. A user's own task, model or algorithm
 setting. So runs with a user's own code build new trainers.
 """
 
-from __future__ import annotations
-
 import threading
 from typing import TYPE_CHECKING, Any, TypeGuard, cast
 

@@ -1,7 +1,5 @@
 """Gives arrays the shapes and dtypes that a task has declared, so that no file decides them."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Any, NamedTuple
 

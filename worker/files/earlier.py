@@ -3,8 +3,6 @@
 If a release changes how a reader reads a file, the old reading must stay here, for old runs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any

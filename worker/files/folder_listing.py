@@ -1,7 +1,5 @@
 """Chooses the files of a folder that a reader reads, and names those that it leaves out."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections import defaultdict

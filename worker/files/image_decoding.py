@@ -1,7 +1,5 @@
 """Reads a picture file as 8-bit pixels, so that the picture looks the same as in a viewer."""
 
-from __future__ import annotations
-
 import math
 import warnings
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Gives any task the examples of a data set by its name: one of Fluffle's, or one on the hub."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any, Literal

@@ -1,7 +1,5 @@
 """Reads and encodes the rows to which a trained model is applied."""
 
-from __future__ import annotations
-
 import warnings
 from collections.abc import Iterator, Mapping, Sequence
 from functools import partial

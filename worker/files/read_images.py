@@ -1,7 +1,5 @@
 """Reads images from a folder for each class, perhaps within a folder for each client."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress

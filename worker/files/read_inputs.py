@@ -1,7 +1,5 @@
 """Reads a table without a target, as the inputs of a trained model."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Literal

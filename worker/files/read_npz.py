@@ -1,7 +1,5 @@
 """Reads ``.npz`` files: one for each client, or one with an array that names the clients."""
 
-from __future__ import annotations
-
 import re
 import zipfile
 import zlib

@@ -1,7 +1,5 @@
 """The readers of tables: one file for each client, or a column that names the clients."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import fields, replace
 from pathlib import Path

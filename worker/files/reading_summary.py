@@ -1,7 +1,5 @@
 """Composes the line that reports how Fluffle has read a file: ``ClientData.understood``."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 #: The number of warnings that a line shows if there are many.

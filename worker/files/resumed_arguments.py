@@ -5,8 +5,6 @@ depend on the file, and on the release. So a run stores what each reader has ret
 continues, the reader returns the same columns and classes in the same order.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Decides what a row or a file costs that cannot be read: the whole reading, or only itself."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 

@@ -1,7 +1,5 @@
 """Makes a row's chat, in the form that the chat templates of Transformers take."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from contextlib import suppress

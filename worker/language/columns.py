@@ -4,8 +4,6 @@ The columns ``input`` and ``context`` are appended to the prompt, and ``system``
 passed to the chat template. The model does not learn to produce a message that has ``"weight": 0``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass
 from itertools import product

@@ -1,7 +1,5 @@
 """Makes the training examples and the test examples of a language task from its rows."""
 
-from __future__ import annotations
-
 import hashlib
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence

@@ -8,8 +8,6 @@
 - The partition is "natural" with ``client``, "dirichlet" with ``category``, and otherwise "iid".
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping
 from typing import Any

@@ -4,8 +4,6 @@ The first line has the arguments with their paths, from which the task can be ma
 comment, it may differ when a run continues. The other lines must not, and they tell tasks apart.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import hashlib
 import inspect

@@ -4,8 +4,6 @@ Such a run keeps its tokens, its loss without the model's further terms, its ada
 experts, and its hash of the base. Its experiment file gets no defaults from the task.
 """
 
-from __future__ import annotations
-
 from datetime import datetime
 
 from fluffle.worker.data.stored_readings import stored_inputs, time_started

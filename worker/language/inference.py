@@ -1,7 +1,5 @@
 """Applies the model of a language task to new texts."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Keeps the meaning of a classifier's outputs, if the model has a head already."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from typing import Any
 

@@ -4,8 +4,6 @@ Like Transformers' ``Trainer``, Fluffle minimises the loss that the model return
 terms such as a router's load-balancing loss. Evaluations report only the cross-entropy.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

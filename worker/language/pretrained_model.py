@@ -4,8 +4,6 @@ If ``lora`` is a rank, the adapter leaves out the experts and the router of a mi
 the user has resized the vocabulary, a saved adapter also includes the embeddings.
 """
 
-from __future__ import annotations
-
 import copy
 import hashlib
 import json

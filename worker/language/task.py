@@ -1,7 +1,5 @@
 """``language_task``: a ``TorchTask`` from a pretrained model and a file with texts."""
 
-from __future__ import annotations
-
 import copy
 import hashlib
 import importlib.util

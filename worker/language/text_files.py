@@ -1,7 +1,5 @@
 """Reads the rows of a file with texts, or of a data set. The texts stay exactly as they are."""
 
-from __future__ import annotations
-
 import io
 import json
 import re

@@ -5,8 +5,6 @@ token that ends each answer or text. If the template writes none, this is the to
 next role, or the tokenizer's end token.
 """
 
-from __future__ import annotations
-
 import copy
 from datetime import datetime
 from functools import lru_cache

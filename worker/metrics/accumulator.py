@@ -1,7 +1,5 @@
 """Adds up the batches of one evaluation, for the metrics over all examples."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Keeps the scores of an evaluation with one yes-or-no outcome."""
 
-from __future__ import annotations
-
 import numpy as np
 
 from fluffle.schemas import UserError

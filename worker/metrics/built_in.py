@@ -7,8 +7,6 @@ The AUC leaves out classes without examples. If the examples have only one class
 no AUC.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection
 

@@ -1,7 +1,5 @@
 """Counts how often each class was predicted for the examples of each true class."""
 
-from __future__ import annotations
-
 import numpy as np
 
 from fluffle.schemas import UserError

@@ -1,7 +1,5 @@
 """The kinds of metrics that are no mean over batches, and ``over_all``, which marks a function."""
 
-from __future__ import annotations
-
 import inspect
 import re
 from collections.abc import Callable, Iterable

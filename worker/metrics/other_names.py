@@ -1,7 +1,5 @@
 """Leads from the metrics of other libraries to those of a task."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from fluffle.base.errors import closest_name

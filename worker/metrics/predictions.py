@@ -1,7 +1,5 @@
 """A batch's outputs and targets in the one form from which the named metrics are computed."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Figures that are ratios of two sums, so that sites and folds add up to the pooled rows."""
 
-from __future__ import annotations
-
 import math
 
 import numpy as np

@@ -1,7 +1,5 @@
 """The metrics of a regression that a ``TorchTask`` can name, with the values of scikit-learn."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

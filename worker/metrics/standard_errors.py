@@ -1,7 +1,5 @@
 """Standard errors of metrics. The examples of one patient are never taken as independent."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Sequence
 

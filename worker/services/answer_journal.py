@@ -8,8 +8,6 @@ And every answer of this worker that is in the broker or in the ledger has a ``s
 answer is sent twice, the journal has two lines of each kind.
 """
 
-from __future__ import annotations
-
 import json
 import threading
 import time

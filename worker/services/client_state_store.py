@@ -36,8 +36,6 @@ and each file is written completely or not at all. If the limit is 0, every stat
 file before its update is sent.
 """
 
-from __future__ import annotations
-
 import os
 import secrets
 import tempfile

@@ -9,8 +9,6 @@ its turns in a file, and reports them when its container has started again. The 
 a worker of the same name, and only until the machine restarts.
 """
 
-from __future__ import annotations
-
 import faulthandler
 import json
 import logging

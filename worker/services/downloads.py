@@ -10,8 +10,6 @@ if the experiment simulates devices or pauses, or sets ``once_per_version`` or a
 copies in the main memory.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress

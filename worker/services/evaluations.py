@@ -1,7 +1,5 @@
 """Measures a version, and makes the message with the result."""
 
-from __future__ import annotations
-
 import logging
 import math
 from collections.abc import Mapping

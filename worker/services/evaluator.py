@@ -1,7 +1,5 @@
 """The evaluator service: measures versions of the global model on held-out examples."""
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Callable

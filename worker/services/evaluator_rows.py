@@ -1,7 +1,5 @@
 """Lets the evaluator of a run among sites read its examples again when they have changed."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

@@ -8,8 +8,6 @@ succeeded, the worker passes each turn for which the GPU's memory was too small.
 comes round again, either the GPU is too small, or this client is too large.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from dataclasses import dataclass, field

@@ -4,8 +4,6 @@ A watch only compares what it sees with its last look. So a step costs the train
 the result says nothing about the steps between two looks.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Callable

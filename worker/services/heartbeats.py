@@ -6,8 +6,6 @@ lost. Workers do not report short trainings, so that thousands of workers cost t
 little.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable, Iterator

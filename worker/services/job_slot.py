@@ -1,7 +1,5 @@
 """A slot is a thread or a process that does one job at a time, with a trainer of its own."""
 
-from __future__ import annotations
-
 import logging
 import os
 import sys

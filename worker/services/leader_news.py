@@ -1,7 +1,5 @@
 """Knows what the newest model says to this worker (``schemas.wire.worker_news``)."""
 
-from __future__ import annotations
-
 import threading
 from math import inf
 from typing import NamedTuple

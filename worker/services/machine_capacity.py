@@ -8,8 +8,6 @@ workers than cores would only delay the run. This does not hold for workers that
 core idle: those with a GPU, with simulated devices, or with a task's own training code.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

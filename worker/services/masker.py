@@ -1,7 +1,5 @@
 """Masks a client's updates for secure aggregation, and signs them if necessary."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 

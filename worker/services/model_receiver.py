@@ -1,7 +1,5 @@
 """Receives models. Messages that are not models are reported in the log and to the aggregator."""
 
-from __future__ import annotations
-
 import logging
 import threading
 from collections.abc import Iterator

@@ -3,8 +3,6 @@
 Simulations, sweeps and the slots of a worker all set up their processes with these steps.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import secrets

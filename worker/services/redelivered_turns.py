@@ -20,8 +20,6 @@ Only this process knows which turns it has answered. Another worker may train th
 and the ledger counts only one of the answers.
 """
 
-from __future__ import annotations
-
 import threading
 from collections import deque
 

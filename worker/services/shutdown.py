@@ -10,8 +10,6 @@ the same id. The aggregator counts only one of the two updates. Nobody else can 
 site, so its upload goes on while it progresses.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 import time

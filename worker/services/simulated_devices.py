@@ -4,8 +4,6 @@ The device decides when the turn starts, how long each part takes, whether the t
 whether the client sends false values. Turns without simulation do not use this module.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from functools import partial
 

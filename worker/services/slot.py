@@ -14,8 +14,6 @@ If another worker has answered the same turn, the slot stops its training when t
 arrives. JAX and an ``ArrayTask`` finish their training first.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Callable, Iterator

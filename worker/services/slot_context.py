@@ -1,7 +1,5 @@
 """What the slots of a worker share."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from dataclasses import dataclass, field

@@ -5,8 +5,6 @@ goes to a process. If the processes cannot train the task, the threads take turn
 trainer. An evaluator in the same process uses this trainer too, so the process holds one model.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import secrets

@@ -8,8 +8,6 @@ A worker on standby stays connected, but loads neither the task nor its framewor
 other through their claims in the state folder, so containers must share this folder.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import os

@@ -2,8 +2,6 @@
 (``schemas.weights.client_states``).
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Callable

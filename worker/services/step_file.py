@@ -1,7 +1,5 @@
 """A process that trains sends no messages, so its slot reads its steps from a file."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress

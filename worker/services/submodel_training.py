@@ -5,8 +5,6 @@ with zeros around the submodel. While these stay zero, they add nothing to any s
 computes what a narrow one would. Tensors that the submodel lacks are the client's own.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """The clock and the further threads of a slot. A model of a federation can replace them."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable

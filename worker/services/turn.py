@@ -27,8 +27,6 @@ A turn sends at most one answer, and only for a model that the turn has fetched.
 turn's last message. The driver acks the assignment after the turn.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator
 from dataclasses import dataclass, replace
 from typing import Any, Literal

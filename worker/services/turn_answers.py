@@ -1,7 +1,5 @@
 """Answers to a turn: a trained update, the first weights, or the reason for a failure."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping
 from functools import lru_cache

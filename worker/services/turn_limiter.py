@@ -6,8 +6,6 @@ same number of turns. An idle run costs the other runs nothing. The turn limiter
 fairly, but not the training time.
 """
 
-from __future__ import annotations
-
 import threading
 from collections import Counter
 from collections.abc import Iterator

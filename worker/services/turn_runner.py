@@ -2,8 +2,6 @@
 compiled trainer.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import threading

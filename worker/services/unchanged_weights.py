@@ -1,7 +1,5 @@
 """Names a training that has changed no weight, on any engine."""
 
-from __future__ import annotations
-
 import logging
 from functools import lru_cache
 from itertools import chain

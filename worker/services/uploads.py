@@ -1,7 +1,5 @@
 """Sends a slot's update while the slot already trains its next turn."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

@@ -8,8 +8,6 @@ confirms (``fluffle.worker.services.shutdown``). If threads cannot train at the 
 give their trainings to processes (``fluffle.worker.services.slot_processes``).
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import threading

@@ -1,7 +1,5 @@
 """A property that is computed once, even if several threads ask for it at the same time."""
 
-from __future__ import annotations
-
 from functools import cached_property
 from typing import Any, Self, overload
 

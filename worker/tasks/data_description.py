@@ -1,7 +1,5 @@
 """Describes the data that a task has read, for the run's folder."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Any
 

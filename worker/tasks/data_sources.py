@@ -1,7 +1,5 @@
 """Tells which files a task's examples come from, and whether they are still the same examples."""
 
-from __future__ import annotations
-
 import hashlib
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """What a task needs to continue a run that a release before 0.3.0 has begun."""
 
-from __future__ import annotations
-
 from fluffle.schemas import UserError
 from fluffle.schemas.metadata.provenance import FIRST_RELEASE, DataDescription
 from fluffle.worker.data.description import Reading

@@ -1,7 +1,5 @@
 """Quotes a library's error in a refusal."""
 
-from __future__ import annotations
-
 from fluffle.base.errors import printable
 
 _MOST = 300

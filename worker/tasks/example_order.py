@@ -1,7 +1,5 @@
 """Keeps the examples of an ``ArrayTask`` in the order from which the partition was made."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from copy import deepcopy

@@ -1,7 +1,5 @@
 """What Fluffle knows about a task, beside the members that the task's author sees."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from pathlib import Path

@@ -12,8 +12,6 @@ name:
 Version 0 decides which arrays are trainable, and trainers follow it.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Mapping
 from functools import lru_cache

@@ -13,8 +13,6 @@ summaries (q-FFL, Li et al. 2020, arXiv 1905.10497, section 4). Only the loss an
 weighted in this way, because they are means over examples.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Gives one client the training examples of all clients, for the pooled baseline."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -5,8 +5,6 @@ variable, and ``copy.deepcopy`` copies no function. This module copies exactly t
 objects that lead to the original. All others stay shared, and the user's objects never change.
 """
 
-from __future__ import annotations
-
 import copy
 from collections import defaultdict
 from collections.abc import Mapping

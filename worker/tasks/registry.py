@@ -8,8 +8,6 @@ If a plan arrives in a message, the task must be the one that its run names (``t
 Each such run gets a task of its own, which reads the data again.
 """
 
-from __future__ import annotations
-
 import inspect
 import logging
 import os

@@ -4,8 +4,6 @@ Clients send the values of these arrays, not deltas, because a variance plus sev
 negative.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Mapping
 from typing import Any

@@ -1,7 +1,5 @@
 """Checks that this machine's task is the task that a run names. No code is executed."""
 
-from __future__ import annotations
-
 import logging
 from pathlib import Path
 

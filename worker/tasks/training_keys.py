@@ -1,7 +1,5 @@
 """Gives an ``ArrayTask`` the table ``[training]``, and warns about keys that the task ignores."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager

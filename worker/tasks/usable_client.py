@@ -1,7 +1,5 @@
 """Finds a client with which a task can be tried, because any single client may be bad."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sized
 
 #: If so many clients raise an error, the task has a mistake.

@@ -1,7 +1,5 @@
 """The interface of trainers: a client's training, and its result."""
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Callable, Hashable, Sequence
 from dataclasses import dataclass, field, replace

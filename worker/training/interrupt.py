@@ -4,8 +4,6 @@ A compiled training cannot call this function itself. So a separate thread calls
 notifies the training.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Trains one client without a federation: each turn continues from the client's own weights."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 

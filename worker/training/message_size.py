@@ -1,7 +1,5 @@
 """Checks before any training whether a model fits in a message."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping
 

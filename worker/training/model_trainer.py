@@ -4,8 +4,6 @@ An engine trains a whole model, or measures it on examples. This module decides 
 send, runs the client's algorithm after a training, and chooses the examples to measure on.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import time

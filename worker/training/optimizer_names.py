@@ -1,7 +1,5 @@
 """Looks up the optimizer and the parameters that ``[training]`` names, in Keras or PyTorch."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Collection
 from typing import Any

@@ -1,7 +1,5 @@
 """Divides a turn into stages. The algorithm's phases define which weights each stage trains."""
 
-from __future__ import annotations
-
 import warnings
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager

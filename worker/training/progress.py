@@ -5,8 +5,6 @@ A site or a slot gives its thread a ``WorkProgress``. The engines count their st
 In a thread without one, as under the virtual clock, nobody reads these counts.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager

@@ -9,8 +9,6 @@ every version. And if the broker delivers a turn again, the turn may be trained 
 version.
 """
 
-from __future__ import annotations
-
 import hashlib
 from dataclasses import dataclass
 from typing import Literal

@@ -14,8 +14,6 @@ FedPer (arXiv 1912.00818), FedRep (2102.07078) and FedBN (2102.07623) use the gr
 ``trainable/dense/kernel``.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Collection, Mapping, Sequence
 from fnmatch import fnmatchcase

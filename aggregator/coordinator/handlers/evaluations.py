@@ -1,7 +1,5 @@
 """Handles the evaluations of an evaluator and of sites, and says whether they end the run."""
 
-from __future__ import annotations
-
 from collections.abc import Generator, Iterator
 
 from fluffle.aggregator.coordinator.admission import (

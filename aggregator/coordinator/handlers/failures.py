@@ -1,7 +1,5 @@
 """Continues a run without a client whose training has failed, or a site that refuses to train."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 

@@ -6,8 +6,6 @@ weights. If no answer arrives in time, the coordinator publishes the empty model
 attempt. Sites without a policy answer such further attempts, and the first one if there is no task.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from math import inf
 

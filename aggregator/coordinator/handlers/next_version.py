@@ -7,8 +7,6 @@ messages to the coordinator (see ``Unmask``). So the list never changes. A clien
 update in a buffer.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 

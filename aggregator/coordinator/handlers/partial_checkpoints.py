@@ -5,8 +5,6 @@ the updates within both limits. It also records the second update of a client wi
 workers keep only one earlier state.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from fluffle.aggregator.coordinator.effects import Effect, SaveBuffer

@@ -1,7 +1,5 @@
 """Makes the message that brings the newest version to workers, sites and evaluators."""
 
-from __future__ import annotations
-
 from fluffle.aggregator.coordinator.effects import Publish
 from fluffle.aggregator.coordinator.run_state import RunState
 from fluffle.aggregator.coordinator.version_attempts import Attempts

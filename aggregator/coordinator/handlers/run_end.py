@@ -1,7 +1,5 @@
 """Ends a run: publishes the last version, waits for its evaluation, and gives the status."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from fluffle.aggregator.coordinator.effects import Effect, Finish

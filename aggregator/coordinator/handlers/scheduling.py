@@ -1,7 +1,5 @@
 """After every event: asks ``decide`` about the buffer, carries out its answer, and issues turns."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 

@@ -7,8 +7,6 @@ counts at most once for each version, so no site can fill a buffer alone. If a s
 must match its counted updates, the model names it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from fluffle.aggregator.coordinator.admission import UpdateAdmission

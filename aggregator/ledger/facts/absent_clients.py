@@ -1,7 +1,5 @@
 """Reads which clients have no update in any version, and why."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from itertools import chain, islice

@@ -1,7 +1,5 @@
 """What each client has contributed to a run."""
 
-from __future__ import annotations
-
 import json
 
 from fluffle.aggregator.ledger.facts.failed_clients import failed_clients

@@ -31,8 +31,6 @@ negligible if g >= ``FINEST`` * W, after all weights are divided by their common
 Liu and Steinke (2021, arXiv 2102.06387) reach such a bound with discrete Gaussians.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from itertools import accumulate, groupby
 from math import inf, sqrt

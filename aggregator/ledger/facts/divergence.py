@@ -3,8 +3,6 @@
 Evaluations leave out what is not finite, so only the reason for the end tells.
 """
 
-from __future__ import annotations
-
 import re
 
 from fluffle.aggregator.ledger.reader import LedgerReader

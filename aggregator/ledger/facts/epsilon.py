@@ -22,8 +22,6 @@ versions would have other clients. Hence the schedule must not depend on the cli
 ``caveats`` lists the reasons why a run's schedule may depend on these data.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import logging

@@ -2,8 +2,6 @@
 for their contents.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from fluffle.aggregator.coordinator.rejection_groups import OF_THE_TRAINING

@@ -1,7 +1,5 @@
 """The evaluations of a run that have failed, as evaluators have reported them."""
 
-from __future__ import annotations
-
 from pydantic import BaseModel
 
 from fluffle.aggregator.ledger.reader import LedgerReader

@@ -1,7 +1,5 @@
 """A run's history with a row for each version, for CSV, JSON lines, TensorBoard and MLflow."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

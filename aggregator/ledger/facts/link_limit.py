@@ -5,8 +5,6 @@ gives it the same speed each time, and a shared link only when no other machine 
 this evidence, the sentences only say what was measured.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 from fluffle.aggregator.ledger.facts.worker_totals import Transfers, WorkerTotals

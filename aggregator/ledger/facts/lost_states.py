@@ -1,7 +1,5 @@
 """Counts the counted updates whose training began without the client's state."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from fluffle.aggregator.ledger.reader import LedgerReader

@@ -4,8 +4,6 @@ A machine is a worker. With ``fluffle run --hosts``, it is a host or one of a ho
 the names of its workers were.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence

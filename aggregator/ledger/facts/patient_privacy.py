@@ -3,8 +3,6 @@
 The clients add the noise, so an update reveals as much if it is rejected as if it is counted.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from functools import cache
 from itertools import accumulate

@@ -8,8 +8,6 @@ With ``weights.keep``, a user gets other models: what each client has kept, with
 shared weights. These are measured after the run, and their figures are the run's result.
 """
 
-from __future__ import annotations
-
 import json
 import math
 from collections.abc import Mapping

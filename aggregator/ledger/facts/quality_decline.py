@@ -1,7 +1,5 @@
 """Finds out whether the newest version of a run is much worse than the best one, and why."""
 
-from __future__ import annotations
-
 import json
 import math
 from dataclasses import dataclass

@@ -7,8 +7,6 @@ During a run, only the last version is measured on test examples. If another one
 process that saves the model measures it, and writes the file ``result.json``.
 """
 
-from __future__ import annotations
-
 import json
 from contextlib import suppress
 

@@ -1,7 +1,5 @@
 """Reads what has become of the newest updates of sites, so that the leader can tell them."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from itertools import chain, zip_longest
 

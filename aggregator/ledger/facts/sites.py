@@ -4,8 +4,6 @@ Each site has a user on the broker with the site's name. So the ledger can count
 by sender.
 """
 
-from __future__ import annotations
-
 import json
 from dataclasses import dataclass, field
 from functools import cache

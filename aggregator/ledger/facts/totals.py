@@ -4,8 +4,6 @@ The queries use ``TOTAL``, not ``SUM``, because ``TOTAL`` cannot overflow. Sums 
 exact below 2^53.
 """
 
-from __future__ import annotations
-
 import json
 from dataclasses import astuple, dataclass
 from operator import add

@@ -1,7 +1,5 @@
 """Decides whether the model is much worse at one site than at the others."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from statistics import median

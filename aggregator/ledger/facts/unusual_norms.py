@@ -1,7 +1,5 @@
 """Finds counted updates that are always far longer than the others, or that change nothing."""
 
-from __future__ import annotations
-
 from statistics import median_low
 
 from fluffle.aggregator.expected_norm import RANDOM_WALK

@@ -1,7 +1,5 @@
 """Finds out how many updates a run's versions really had, compared with its quorum."""
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import dataclass
 from itertools import accumulate

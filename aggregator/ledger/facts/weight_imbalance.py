@@ -1,7 +1,5 @@
 """Finds out whether clients have counted much less or much more than their examples."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from dataclasses import dataclass
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """Sums up the updates of each worker."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple

@@ -14,8 +14,6 @@ multiplier z. So the sums of deltas get a larger noise multiplier (Theorem 1)::
     z_Delta = (z^-2 - (2 sigma_b)^-2)^(-1/2)
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 

@@ -32,8 +32,6 @@ stable while g h < 1.17, and without momentum while g h < pi / 2. It swings with
 five laps. This makes s = 0, so the strategies return to their shortest steps, with g of about 2/3.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass

@@ -6,8 +6,6 @@ memory. Each partial checkpoint writes all updates that are in the buffer. A ste
 in the order of their turns, so the order of arrival does not change the result.
 """
 
-from __future__ import annotations
-
 import hashlib
 from typing import Any
 

@@ -2,8 +2,6 @@
 needs.
 """
 
-from __future__ import annotations
-
 from abc import abstractmethod
 
 from pydantic import Field

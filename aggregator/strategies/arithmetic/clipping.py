@@ -5,8 +5,6 @@ Clipping by tensor shortens each of the m tensors to C / sqrt(m), so that the wh
 most C long.
 """
 
-from __future__ import annotations
-
 import math
 
 import numpy as np

@@ -4,8 +4,6 @@ Inner products give all distances quickly, but their rounding errors grow with t
 and differ between machines. So they give only bounds. Differences give the distances themselves.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 
 import numpy as np

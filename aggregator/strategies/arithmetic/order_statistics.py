@@ -7,8 +7,6 @@ Networks and Their Applications, AFIPS 1968 (odd-even merge sort). Comparators t
 the wanted statistics are left out.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from functools import lru_cache
 from typing import Any

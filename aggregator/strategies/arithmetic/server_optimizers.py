@@ -24,8 +24,6 @@ al.: DiLoCo: Distributed Low-Communication Training of Language Models, arXiv 23
 An optimizer treats each coordinate separately, so it can be called with any part of a tensor.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Annotated, Literal, Protocol

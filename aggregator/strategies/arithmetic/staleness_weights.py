@@ -9,8 +9,6 @@ Xie, Koyejo, Gupta: Asynchronous Federated Optimization, arXiv 1903.03934, secti
 A fresh update (tau = 0) always weighs 1. FedBuff (arXiv 2106.06639) uses the polynomial, a = 1/2.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Annotated, Literal
 

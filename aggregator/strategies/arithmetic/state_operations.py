@@ -2,8 +2,6 @@
 Because of them, each algorithm reads like its paper.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable, Sequence
 from contextvars import ContextVar
@@ -35,8 +33,8 @@ _WHOLE_STEP = Sgd(1.0)
 #: The prefixes of the arrays that ``next_version`` carries over.
 LASTING = ("server/", "cache/")
 #: Set during a user's ``step``. It gets the state after the formulas of ``next_version`` and the
-#: next state, and returns the next state.
-ON_NEXT_VERSION: ContextVar[Callable[[State, State], State] | None] = ContextVar(
+#: next state.
+ON_NEXT_VERSION: ContextVar[Callable[[State, State], None] | None] = ContextVar(
     "on_next_version", default=None
 )
 
@@ -276,8 +274,9 @@ def next_version(
     for key in model_of(before):
         name = _MODEL + key
         following[name] = stepped[key] if key in stepped else state.get(_EXACT + key, state[name])
-    watch = ON_NEXT_VERSION.get()
-    return following if watch is None else watch(state, following)
+    if (watch := ON_NEXT_VERSION.get()) is not None:
+        watch(state, following)
+    return following
 
 
 def mean_step(state: State, optimizer: ServerOptimizer, n: float) -> State:

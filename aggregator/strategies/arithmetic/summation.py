@@ -6,8 +6,6 @@ product to float32. Here, the product is computed in float64 and in small blocks
 needs no copy of the update.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import Any, cast
 

@@ -3,8 +3,6 @@
 A strategy's state is stored with every version, so it has no room for whole earlier models.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 from dataclasses import dataclass

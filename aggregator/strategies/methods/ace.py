@@ -14,8 +14,6 @@ statistics) come from the newest update.
 Like CA2FL, ACE stores N models in memory.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Annotated, ClassVar, Literal
 

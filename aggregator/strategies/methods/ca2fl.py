@@ -19,8 +19,6 @@ The algorithm needs memory and disk space for N models, in the dtype of the upda
 changed in place, so that the ledger writes only new arrays.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import partial

@@ -11,8 +11,6 @@ Let tau be the largest staleness in the buffer. With a delay threshold tau_c (Al
 eta if tau <= tau_c, else min(eta, 1 / tau). Values that are not trained are averaged.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from typing import Literal
 

@@ -8,8 +8,6 @@ Every update makes a version. Each alpha_t is computed from the constant alpha. 
 trained (batch-norm statistics) are mixed in the same way.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from functools import partial
 from typing import ClassVar, Literal

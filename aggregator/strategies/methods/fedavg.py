@@ -16,8 +16,6 @@ diverges if many more clients train than a buffer holds. Steps such as noise nee
 always use the second equation.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import ClassVar, Literal

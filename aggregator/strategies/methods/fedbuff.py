@@ -12,8 +12,6 @@ weights s(tau).
 Another server optimizer can be used instead of the plain step of size eta_g.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import ClassVar, Literal

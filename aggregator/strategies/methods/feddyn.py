@@ -11,8 +11,6 @@ the second line is theta + 1/|P| sum_i Delta_i - h / alpha. alpha is sent with t
 The paper's algorithm is synchronous. Values that are not trained are averaged.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import ClassVar, Literal
 

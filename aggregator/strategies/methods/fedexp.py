@@ -11,8 +11,6 @@ synchronous. The paper evaluates the mean of the last two models, whereas Fluffl
 model.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Literal
 

@@ -12,8 +12,6 @@ time, as the paper assumes, fast and slow clients have the same influence over t
 not trained (batch-norm statistics) are averaged.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import ClassVar, Literal
 

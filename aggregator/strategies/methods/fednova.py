@@ -15,8 +15,6 @@ result is the same as with FedAvg, for every local solver. (The authors' program
 tau_i with a proximal term.) Values that are not trained are averaged with p_i.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from functools import partial
 from typing import ClassVar, Literal

@@ -11,8 +11,6 @@ Fluffle's default is the weighted mean. The paper's algorithms are synchronous. 
 s(tau) scales the deltas and makes a step shorter, as in FedBuff.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import ClassVar, Literal

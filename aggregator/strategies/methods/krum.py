@@ -17,8 +17,6 @@ s(tau) scales the deltas of stale updates.
 Failed clients never lower the default f below 1.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Literal
 

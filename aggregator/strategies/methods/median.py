@@ -15,8 +15,6 @@ booleans, the lower of the middle values is used without changes. The deltas of 
 multiplied by s(tau).
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from typing import Annotated, Literal

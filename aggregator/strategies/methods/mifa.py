@@ -11,8 +11,6 @@ this rate is constant. In Fluffle, h_i is 0 until client i sends its first updat
 not wait for all clients. Values that are not trained (batch-norm statistics) are averaged.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Annotated, ClassVar, Literal

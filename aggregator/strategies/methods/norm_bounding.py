@@ -11,8 +11,6 @@ for models with such values. Norm bounding stores only one sum, like FedBuff. s(
 deltas of stale updates.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Literal
 

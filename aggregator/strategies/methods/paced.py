@@ -28,8 +28,6 @@ versions: it rises if the model has kept its direction, and falls if the model h
 Values that are not trained (batch-norm statistics) are averaged with the weights w_i.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import astuple, dataclass, replace
 from statistics import fmean

@@ -14,8 +14,6 @@ training. With ``participation.stop_stale``, Fluffle's workers stop a training i
 be ignored.
 """
 
-from __future__ import annotations
-
 from typing import ClassVar, Literal
 
 from fluffle.aggregator.strategies.arithmetic.server_optimizers import Sgd

@@ -13,8 +13,6 @@ the newest version (Algorithm 5). Values that are not trained (batch-norm statis
 update.
 """
 
-from __future__ import annotations
-
 from typing import ClassVar, Literal
 
 from pydantic import Field

@@ -13,8 +13,6 @@ Fluffle, stale updates have the same weight as fresh updates. Values that are no
 (batch-norm statistics) are averaged.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from functools import partial
 from typing import ClassVar, Literal

@@ -20,8 +20,6 @@ of the noise, because the last bits of the sum would reveal something about the 
 the secret's owner can predict the z_t. Without a secret, nobody can predict them.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -10,8 +10,6 @@ is made. The ledger records the number of this version. Values that are not trai
 statistics), integers and booleans come from the wrapped strategy.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 

@@ -26,8 +26,6 @@ For example, with ``max_weight = 16``, the strategy's factors 1, 0.707 and 0.577
 at most 144 bytes.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import numpy as np

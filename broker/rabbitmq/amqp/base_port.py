@@ -4,8 +4,6 @@ One connection publishes, and the other one consumes. If a broker is short of me
 stops reading from connections that publish, but acks must still arrive.
 """
 
-from __future__ import annotations
-
 import socket
 import threading
 from collections.abc import Callable

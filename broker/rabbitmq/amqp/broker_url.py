@@ -25,8 +25,6 @@ If one of the named files changes, a process reads the parameters again before i
 Secrets can therefore be replaced without a restart.
 """
 
-from __future__ import annotations
-
 import re
 import ssl
 from pathlib import Path

@@ -1,7 +1,5 @@
 """One command that the broker may refuse. A refusal closes a channel, so it gets its own."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from pika.channel import Channel

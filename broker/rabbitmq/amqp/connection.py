@@ -8,8 +8,6 @@ An attempt costs an absent broker nothing, so the link then tries every second. 
 further only if a broker is there, but refuses the link, ends its connections, or answers too late.
 """
 
-from __future__ import annotations
-
 import logging
 import random
 import threading

@@ -9,8 +9,6 @@ a message that this process would have to return. But in addition to the ``prefe
 threads have taken, those in the inbox are unacked, too.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Callable, Mapping

@@ -7,8 +7,6 @@ Without the pauses, the process of a deleted user would be refused twenty times 
 the broker's log. When the password's file changes, the process tries again within two seconds.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Explains a broker's refusals in one line, and decides whether a retry may help."""
 
-from __future__ import annotations
-
 import re
 import socket
 import ssl

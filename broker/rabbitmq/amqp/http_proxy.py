@@ -10,8 +10,6 @@ I/O services. With it, the I/O loop of a pika connection connects to the proxy i
 broker.
 """
 
-from __future__ import annotations
-
 import base64
 import os
 import re

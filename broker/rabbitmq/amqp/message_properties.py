@@ -4,8 +4,6 @@ Senders are not trusted. Properties that Fluffle does not use, or cannot read, a
 few short headers are kept, so that a copy with one more header fits into a frame.
 """
 
-from __future__ import annotations
-
 import time
 from itertools import islice
 from typing import Any, TypeGuard

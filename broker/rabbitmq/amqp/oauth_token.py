@@ -23,8 +23,6 @@ add ``read`` for ``fluffle.assignments`` and ``fluffle.turn-parts``. For the sta
 needs all three rights for ``fluffle.*``.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import time

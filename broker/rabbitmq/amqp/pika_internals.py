@@ -6,8 +6,6 @@ Besides, pika keeps long bodies in memory, and a broker sends up to ``prefetch``
 This module drops such properties, and keeps only the hash of a body that is too long.
 """
 
-from __future__ import annotations
-
 import hashlib
 import socket
 import warnings

@@ -10,8 +10,6 @@ them. If one still lacks its confirm at the answer to the next question, ``SILEN
 publisher ends the channel.
 """
 
-from __future__ import annotations
-
 import itertools
 import re
 import time

@@ -5,8 +5,6 @@ closed channel only on request. If a queue is deleted, the broker only cancels t
 consumers. A robust channel notices when it was closed, and when its consumers were cancelled.
 """
 
-from __future__ import annotations
-
 import math
 import re
 import time

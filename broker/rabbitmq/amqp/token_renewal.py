@@ -11,8 +11,6 @@ renewal, RabbitMQ before 4.3 keeps the connection but refuses its next requests 
 stay cached for a while). RabbitMQ 4.3 ends the connection.
 """
 
-from __future__ import annotations
-
 import pika
 from pika.credentials import PlainCredentials
 

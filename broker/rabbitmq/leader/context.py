@@ -1,7 +1,5 @@
 """What all parts of a leader use: its connections, its lock and the topology."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

@@ -36,8 +36,6 @@ leaders at the same time. The ledger then refuses the commits of the old leader,
 commit checks the leader's epoch.
 """
 
-from __future__ import annotations
-
 import secrets
 import time
 from collections.abc import Callable

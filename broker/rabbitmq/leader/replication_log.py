@@ -5,8 +5,6 @@ broker does not sync a stream to the disks, so a loss of power on all nodes can 
 messages.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 from fluffle.broker.rabbitmq.amqp.base_port import wait_for

@@ -4,8 +4,6 @@ Readers of the board remove nothing, and need only the permission to read this s
 never waits for the board. If the broker refuses a message, the message is lost.
 """
 
-from __future__ import annotations
-
 from pika.channel import Channel
 from pika.exceptions import ChannelClosedByBroker
 from pika.spec import BasicProperties

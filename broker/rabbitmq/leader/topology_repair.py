@@ -15,8 +15,6 @@ A queue that an earlier release declared with fewer arguments is used as it is, 
 are kept. The events queue is deleted and made again, because events may be lost.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Any
 from weakref import WeakKeyDictionary, WeakSet

@@ -8,8 +8,6 @@ The leader answers each *attempt* of a request once. A worker begins a new attem
 been lost: with a new subscription, or if nothing has arrived for ``_SILENT_S``.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import secrets
 import time

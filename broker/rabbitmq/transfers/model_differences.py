@@ -14,8 +14,6 @@ The "levels" of an exact model are its tensors, and the whole model is the usual
 difference is an exclusive or, which only the compression of its parts makes short.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass

@@ -2,8 +2,6 @@
 ``fluffle.broker.parts`` has the protocol.
 """
 
-from __future__ import annotations
-
 import secrets
 import threading
 import time

@@ -4,8 +4,6 @@ The store receives a large model in parts, and all mailboxes receive its notice
 (``fluffle.broker.parts``).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from functools import partial

@@ -1,7 +1,5 @@
 """Reads the parts of one message from a stream. ``fluffle.broker.parts`` has the protocol."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from pika.channel import Channel

@@ -1,7 +1,5 @@
 """Writes the parts of a leader's messages to a stream (``fluffle.broker.parts``)."""
 
-from __future__ import annotations
-
 import dataclasses
 from functools import cached_property
 

@@ -5,8 +5,6 @@ out of the stream, the leader copies this rest to the stream's end. All later no
 copy is. A worker looks there when it finds its parts gone.
 """
 
-from __future__ import annotations
-
 import re
 import threading
 import time

@@ -1,7 +1,5 @@
 """Collects updates that arrive in parts, at the aggregator (see ``fluffle.broker.parts``)."""
 
-from __future__ import annotations
-
 import dataclasses
 import hashlib
 import logging

@@ -1,7 +1,5 @@
 """Sends an update in parts. ``fluffle.broker.parts`` has the protocol."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import partial
 

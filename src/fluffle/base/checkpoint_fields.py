@@ -1,7 +1,5 @@
 """Lets a class name the state that a simulation's checkpoint stores of its objects."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 #: For each stored name, the attribute that has its value. None: the value is no longer needed.

@@ -3,8 +3,6 @@
 Unix time is only for dates, because a person or NTP may set it at any moment.
 """
 
-from __future__ import annotations
-
 import time
 
 #: On macOS, ``CLOCK_MONOTONIC`` includes sleep, although ``time.monotonic`` does not.

@@ -1,7 +1,5 @@
 """Writes command lines that people can paste into a shell."""
 
-from __future__ import annotations
-
 import json
 import os
 import shlex

@@ -1,7 +1,5 @@
 """Finds Linux's control groups, with which a container, a service or a job limits this process."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path, PurePosixPath
 

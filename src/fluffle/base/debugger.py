@@ -1,7 +1,5 @@
 """Lets a display make way when the user's code calls ``breakpoint()``."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Callable, Iterator

@@ -3,8 +3,6 @@
 Syncing a file is not enough: if its folder is not synced, the file's name can still be lost.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Durations as text, such as 90s, 30m or 2h, and units for times."""
 
-from __future__ import annotations
-
 import math
 import re
 

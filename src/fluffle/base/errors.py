@@ -1,7 +1,5 @@
 """Common errors, suggestions for misspelt names, and texts of errors in user code."""
 
-from __future__ import annotations
-
 import difflib
 import re
 import threading

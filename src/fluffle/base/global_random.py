@@ -2,8 +2,6 @@
 from them, and all threads of a process share them.
 """
 
-from __future__ import annotations
-
 import ctypes
 import random
 import secrets

@@ -1,7 +1,5 @@
 """Gives a file that never changes a second name, which needs no further disk space."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

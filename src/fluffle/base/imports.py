@@ -1,7 +1,5 @@
 """Makes large imports faster."""
 
-from __future__ import annotations
-
 import gc
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -4,8 +4,6 @@ A task or a script may read its files with any library, so Python's audit event 
 Files that only compiled code opens are not noticed.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Callable

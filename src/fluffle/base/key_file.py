@@ -1,7 +1,5 @@
 """Private keys of 32 bytes (X25519, Ed25519) in files that only their owner can read."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -2,8 +2,6 @@
 that dies.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import socket

@@ -1,7 +1,5 @@
 """Replaces all files of a folder in one step. The folder is a link into a hidden one beside it."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Guards the arguments that take a list. Python would take a dict's keys, and ignore its values."""
 
-from __future__ import annotations
-
 import inspect
 import re
 from collections.abc import Mapping

@@ -5,8 +5,6 @@ name points to this machine (DNS rebinding). The page can load nothing from else
 framed.
 """
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Mapping, Sequence
 from importlib.resources import files

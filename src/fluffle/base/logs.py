@@ -5,8 +5,6 @@
 A program that uses Fluffle as a library has its own handlers.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import os

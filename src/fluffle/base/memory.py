@@ -1,7 +1,5 @@
 """Memory: how much this machine or container has, and how much this process has used."""
 
-from __future__ import annotations
-
 import ctypes
 import gc
 import re

@@ -4,8 +4,6 @@ Fluffle replaces only what it has written, or the one file that the user has nam
 input. A command checks all its outputs before it writes the first one.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import contextmanager, suppress

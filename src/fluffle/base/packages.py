@@ -3,8 +3,6 @@
 Nothing here installs or imports a package.
 """
 
-from __future__ import annotations
-
 import logging
 import re
 from importlib import metadata

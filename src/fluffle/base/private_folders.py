@@ -1,7 +1,5 @@
 """Keeps the other users of a machine out of folders with updates, states or keys."""
 
-from __future__ import annotations
-
 import stat
 from collections.abc import Callable
 from contextlib import suppress

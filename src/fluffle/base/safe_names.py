@@ -1,7 +1,5 @@
 """Keeps users' names apart where some of their characters are not allowed."""
 
-from __future__ import annotations
-
 import hashlib
 from collections import Counter
 from collections.abc import Callable, Iterable

@@ -1,7 +1,5 @@
 """Shortens names for places with little room."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from unicodedata import east_asian_width

@@ -1,7 +1,5 @@
 """Ends a command and its child processes cleanly after Ctrl-C or SIGTERM."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """Readable sizes in bytes. MB is 10^6 bytes in every text; limits in MiB are named MiB."""
 
-from __future__ import annotations
-
 MB = 10**6
 GB = 10**9
 #: The unit of RabbitMQ's limits and of our buffers.

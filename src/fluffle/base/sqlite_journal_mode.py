@@ -5,8 +5,6 @@ reader on another machine can see wrong records or damage the file. A rollback j
 file locks (https://sqlite.org/useovernet.html).
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import psutil

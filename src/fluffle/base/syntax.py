@@ -1,7 +1,5 @@
 """Parses a user's source text without Python's warnings about it."""
 
-from __future__ import annotations
-
 import threading
 import warnings
 from collections.abc import Iterator

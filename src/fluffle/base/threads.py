@@ -1,7 +1,5 @@
 """Runs a function in a thread for as long as a ``with`` block lasts."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Reads every TOML file that users write."""
 
-from __future__ import annotations
-
 import re
 import tomllib
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Reads and writes the tables of an experiment as TOML."""
 
-from __future__ import annotations
-
 import json
 import re
 import tomllib

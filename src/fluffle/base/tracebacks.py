@@ -1,7 +1,5 @@
 """Logs where a training's error arose in the user's code, once for each place."""
 
-from __future__ import annotations
-
 import logging
 import threading
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Tells the user's frames in a traceback from those of Fluffle and of libraries."""
 
-from __future__ import annotations
-
 import sys
 import sysconfig
 import threading

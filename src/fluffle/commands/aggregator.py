@@ -1,7 +1,5 @@
 """``fluffle aggregator``: leads a run in its own process."""
 
-from __future__ import annotations
-
 import logging
 import os
 from dataclasses import replace

@@ -4,8 +4,6 @@ A command's module is imported when the command runs. It has the command's name,
 function of this name, or the subcommands in ``app``.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator, Mapping
 from copy import copy

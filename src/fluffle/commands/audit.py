@@ -1,7 +1,5 @@
 """``fluffle audit``: checks and exports a site's log."""
 
-from __future__ import annotations
-
 import sys
 from datetime import UTC, datetime
 from pathlib import Path

@@ -1,7 +1,5 @@
 """``fluffle backup``: copies a run folder, even while its run is active."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import typer

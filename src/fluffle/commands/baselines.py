@@ -1,7 +1,5 @@
 """``fluffle baselines``: shows whether federating was worth it."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Annotated
 

@@ -4,8 +4,6 @@ Linux ends such a process without a warning, so only its parent can tell the use
 starts again inside its container, whose end would stop ``up --exit-code-from``.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import re

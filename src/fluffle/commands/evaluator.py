@@ -1,7 +1,5 @@
 """``fluffle evaluator``: measures versions of the global model."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from fluffle.commands import options

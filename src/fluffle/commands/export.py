@@ -1,7 +1,5 @@
 """``fluffle export``: writes a run's results for other programs."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Annotated
 

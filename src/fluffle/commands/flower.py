@@ -1,7 +1,5 @@
 """``fluffle flower``: runs an app that was written for Flower."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import Annotated

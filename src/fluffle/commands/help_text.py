@@ -1,7 +1,5 @@
 """How ``--help`` shows flags and arguments, with every release of Typer."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from typer.core import TyperCommand, TyperGroup

@@ -1,7 +1,5 @@
 """``fluffle helper``: unmasks sums of updates for secure aggregation."""
 
-from __future__ import annotations
-
 import os
 from contextlib import closing
 from pathlib import Path

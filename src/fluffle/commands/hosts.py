@@ -1,7 +1,5 @@
 """``fluffle worker --hosts``: lets other machines join a run, over SSH."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import typer

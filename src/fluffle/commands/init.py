@@ -1,7 +1,5 @@
 """``fluffle init``: writes a first project that runs as it is."""
 
-from __future__ import annotations
-
 import json
 import shlex
 import shutil

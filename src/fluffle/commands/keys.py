@@ -1,7 +1,5 @@
 """``fluffle keys``: what each key of an experiment file means."""
 
-from __future__ import annotations
-
 from dataclasses import asdict
 from typing import Annotated
 

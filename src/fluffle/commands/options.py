@@ -1,7 +1,5 @@
 """Options that several commands share, and their checks."""
 
-from __future__ import annotations
-
 import inspect
 import os
 import re

@@ -1,7 +1,5 @@
 """``fluffle report``: figures and an HTML page for one or more runs."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Annotated
 

@@ -1,7 +1,5 @@
 """``fluffle results``: the results of runs as a table, for other programs and for papers."""
 
-from __future__ import annotations
-
 import logging
 from pathlib import Path
 from typing import Annotated

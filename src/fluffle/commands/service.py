@@ -1,7 +1,5 @@
 """Services: what ``fluffle aggregator``, ``worker`` and ``evaluator`` share."""
 
-from __future__ import annotations
-
 import logging
 import math
 import os

@@ -1,7 +1,5 @@
 """``fluffle show``: shows the contents of a run folder in a few lines."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from fluffle.commands import options

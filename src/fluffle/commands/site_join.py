@@ -1,7 +1,5 @@
 """Runs one site with its own data, for ``fluffle site join`` and ``fluffle worker --client-id``."""
 
-from __future__ import annotations
-
 import logging
 import os
 import time

@@ -1,7 +1,5 @@
 """``fluffle statistics``: asks the sites what their data are like, before a run."""
 
-from __future__ import annotations
-
 import os
 from dataclasses import asdict
 from typing import TYPE_CHECKING, Annotated, Any

@@ -1,7 +1,5 @@
 """``fluffle study``: the organiser proposes studies, and sees who has approved them."""
 
-from __future__ import annotations
-
 import logging
 import os
 import time

@@ -1,7 +1,5 @@
 """The summary and the exit code at the end of a run."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,7 +1,5 @@
 """``fluffle verify``: checks a run; prints the result and sets the exit code."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Annotated
 

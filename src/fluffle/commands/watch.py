@@ -1,7 +1,5 @@
 """``fluffle watch``: a web page that shows runs."""
 
-from __future__ import annotations
-
 import signal
 from pathlib import Path
 from typing import Annotated

@@ -4,8 +4,6 @@ files.
 Errors name the line but do not quote it, because the file may contain anything.
 """
 
-from __future__ import annotations
-
 import re
 import stat
 from collections.abc import Callable, Iterable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """Finds the settings that are not defaults, and the settings in which experiments differ."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The defaults of a ``language_task`` with which an earlier release has begun a run."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 

@@ -6,8 +6,6 @@ are read as TOML (numbers, booleans, lists, quoted strings). If a value is not v
 a string. An empty value, as in ``aggregation.quorum=``, removes the key.
 """
 
-from __future__ import annotations
-
 import logging
 import re
 import tomllib

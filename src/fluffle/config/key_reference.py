@@ -3,8 +3,6 @@
 Types and limits come from the pydantic models, meanings from the ``#:`` comments above the fields.
 """
 
-from __future__ import annotations
-
 import ast
 import inspect
 import re

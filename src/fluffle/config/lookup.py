@@ -4,8 +4,6 @@ The built-in experiments are in fluffle/experiments, which links to the reposito
 experiments.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterable, Mapping
 from importlib.resources import files

@@ -5,8 +5,6 @@ An experiment can contain a class instead of the class's name. The class can be 
 algorithm, partition or client step that this process defines, for example in a notebook.
 """
 
-from __future__ import annotations
-
 import copy
 import sys
 from collections.abc import Mapping

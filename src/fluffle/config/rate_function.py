@@ -1,7 +1,5 @@
 """Turns ``fl.run(learning_rate=function)`` into keys, because a plan carries no code."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping
 from typing import Any

@@ -1,7 +1,5 @@
 """Corrects the spelling of names in experiment files."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping
 from typing import Any

@@ -1,7 +1,5 @@
 """Completes an experiment with the clients and the defaults that follow from its task."""
 
-from __future__ import annotations
-
 import logging
 import os
 from collections.abc import Collection

@@ -1,7 +1,5 @@
 """The doctor: checks this machine and answers common questions."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 

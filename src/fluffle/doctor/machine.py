@@ -1,7 +1,5 @@
 """The machine: Python, TensorFlow, GPU, memory, disk, data, Docker."""
 
-from __future__ import annotations
-
 import importlib.util
 import json
 import os

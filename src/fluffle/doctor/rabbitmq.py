@@ -1,7 +1,5 @@
 """RabbitMQ: an installed server, and the server at a URL."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from dataclasses import asdict

@@ -1,7 +1,5 @@
 """Answers to four common questions, with the facts of this machine."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Any
 

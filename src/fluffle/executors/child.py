@@ -1,7 +1,5 @@
 """The program of a process that ``ProcessExecutor`` has started."""
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

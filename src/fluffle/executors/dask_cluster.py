@@ -7,8 +7,6 @@ A worker that is short of memory *pauses*: it begins no task, but keeps those th
 This executor takes them back, and gives them to other workers.
 """
 
-from __future__ import annotations
-
 import logging
 import secrets
 import threading

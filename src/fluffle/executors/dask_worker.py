@@ -1,7 +1,5 @@
 """What a worker of a Dask cluster does for ``Cluster``."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """What can go wrong in another process, in a form that the run's process can use."""
 
-from __future__ import annotations
-
 import pickle
 import traceback
 from concurrent.futures import BrokenExecutor

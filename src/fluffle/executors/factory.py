@@ -1,7 +1,5 @@
 """Makes the executor that a user has asked for."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from fluffle.executors.dask_cluster import Cluster

@@ -1,7 +1,5 @@
 """What an executor in other processes offers besides ``concurrent.futures.Executor``."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from concurrent.futures import Executor, Future, InvalidStateError
 from contextlib import suppress

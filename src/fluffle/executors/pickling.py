@@ -6,8 +6,6 @@ Many calls have the same large argument, such as a base version. Such a *common*
 of its own, which a process receives once. The parcels of the calls contain only its key.
 """
 
-from __future__ import annotations
-
 import io
 import marshal
 import pickle

@@ -4,8 +4,6 @@ Unlike ``ProcessPoolExecutor``, it survives a killed process, leaves nothing beh
 killed itself, passes arrays through shared memory, and never imports the user's script again.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import signal

@@ -1,7 +1,5 @@
 """Pickles the objects of a script on which cloudpickle fails."""
 
-from __future__ import annotations
-
 from annotationlib import Format, ForwardRef, get_annotations
 from functools import cache, lru_cache
 from types import FunctionType

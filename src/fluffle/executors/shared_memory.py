@@ -5,8 +5,6 @@ last process, however that process ends. On Linux the file is in memory, but not
 which has only 64 MB in a container.
 """
 
-from __future__ import annotations
-
 import ctypes
 import mmap
 import os

@@ -1,7 +1,5 @@
 """A Flower app's folder: its ``pyproject.toml``, its configuration and its two objects."""
 
-from __future__ import annotations
-
 import importlib
 import logging
 import re

@@ -4,8 +4,6 @@
 key}`` stands for this key's value, and None for the round.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

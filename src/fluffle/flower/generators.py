@@ -3,8 +3,6 @@
 Flower runs each app in a process of its own, so apps use these generators freely.
 """
 
-from __future__ import annotations
-
 import sys
 import threading
 from collections.abc import Iterator

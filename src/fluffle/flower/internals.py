@@ -2,8 +2,6 @@
 an app. A new release of Flower may change these names.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from contextlib import ExitStack, suppress

@@ -1,7 +1,5 @@
 """An app's metrics as the numbers of a run folder, and back."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from numbers import Real

@@ -1,7 +1,5 @@
 """The nodes of a run: each client runs the app's ClientApp with a ``Context`` of its own."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property

@@ -4,8 +4,6 @@ On a grid they run as they are. If Fluffle's strategy replaces the app's, mechan
 would be lost, while mods of the ClientApp still run.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

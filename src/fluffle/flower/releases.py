@@ -4,8 +4,6 @@ supported release is 1.24.
 By default, Flower sends usage statistics. Processes of Fluffle do not send Flower's statistics.
 """
 
-from __future__ import annotations
-
 import importlib
 import logging
 import os

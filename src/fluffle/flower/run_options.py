@@ -1,7 +1,5 @@
 """What the user asks for with ``fluffle flower``, and who must aggregate for it."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property

@@ -1,7 +1,5 @@
 """Runs a Flower app, with its own aggregation or with Fluffle's."""
 
-from __future__ import annotations
-
 import logging
 
 from fluffle.aggregator.ledger.provenance import is_led_by_app

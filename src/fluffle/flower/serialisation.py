@@ -5,8 +5,6 @@ data is a further tensor, which shares the array's immutable bytes. So a model t
 thousand nodes is in memory once.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterator, Mapping
 from typing import Any

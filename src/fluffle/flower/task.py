@@ -1,7 +1,5 @@
 """The task of a Flower app: each client is a node that runs the app's ClientApp."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Mapping
 from functools import cached_property

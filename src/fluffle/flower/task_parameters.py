@@ -1,7 +1,5 @@
 """The parameters of the task "flower": what workers must know about a run of a Flower app."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field

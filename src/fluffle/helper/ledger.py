@@ -11,8 +11,6 @@ identifies each set by a hash, which includes the sealed seeds. The helper's key
 the ledger.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from pathlib import Path
 

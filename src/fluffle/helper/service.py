@@ -17,8 +17,6 @@ The helper answers only for stored sets, and an update can be in only one set. F
 aggregator therefore learns at most one sum that contains the update.
 """
 
-from __future__ import annotations
-
 import logging
 import re
 import threading

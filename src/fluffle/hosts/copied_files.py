@@ -1,7 +1,5 @@
 """The folders that are copied to hosts: Fluffle, the project, and data sets."""
 
-from __future__ import annotations
-
 import glob
 import hashlib
 import io

@@ -1,7 +1,5 @@
 """Cuts files into the parts that travel. A part is compressed only once for all hosts."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import tempfile

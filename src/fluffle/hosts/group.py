@@ -1,7 +1,5 @@
 """All hosts of a run."""
 
-from __future__ import annotations
-
 import logging
 import math
 import re

@@ -1,7 +1,5 @@
 """What the user learns about one host: its status, its own log, and lines in the centre's log."""
 
-from __future__ import annotations
-
 import logging
 import time
 from contextlib import suppress

@@ -5,8 +5,6 @@ connecting ─> copying ─> installing ─> checking ─> ready ─> lost ─�
     └──────────────── after 2 s, 4 s, … 2 minutes ────────────────┘
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import os

@@ -8,8 +8,6 @@ A line may have the options ``-p``, ``-l``, ``-i``, ``-J`` and ``-F``. Other set
 ``~/.ssh/config``.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import re

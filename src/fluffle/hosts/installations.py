@@ -6,8 +6,6 @@ the centre's version, or an older one if its driver or GPU needs that. If the ho
 centre's version of Python, uv or the host's conda downloads it.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import sys

@@ -1,7 +1,5 @@
 """The job of a run's hosts: their files and packages, and how their workers start."""
 
-from __future__ import annotations
-
 import json
 import logging
 import os

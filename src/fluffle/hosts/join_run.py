@@ -4,8 +4,6 @@ This process trains nothing. It learns the run's plan from the broker and reads 
 that it can give the hosts the same job as ``fluffle run --hosts`` does.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import threading

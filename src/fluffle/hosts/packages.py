@@ -2,8 +2,6 @@
 the centre's versions of them.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Collection, Iterable, Iterator

@@ -1,7 +1,5 @@
 """Gets pip for a host that has none, such as a new Ubuntu server."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import sysconfig

@@ -4,8 +4,6 @@ The worker's own process does this, so that the engine is imported only once. It
 centre expects from the first line of stdin, and takes turns after the second line.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import sys

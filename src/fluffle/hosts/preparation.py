@@ -1,7 +1,5 @@
 """Answers an agent that prepares its host: sends files, and says what to install."""
 
-from __future__ import annotations
-
 import json
 import logging
 import re

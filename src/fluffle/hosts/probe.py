@@ -2,8 +2,6 @@
 so it imports nothing of Fluffle. A much older Python fails.
 """
 
-from __future__ import annotations
-
 import sys
 
 if __name__ == "__main__":

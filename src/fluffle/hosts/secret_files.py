@@ -3,8 +3,6 @@
 Users choose their names and places, so only their contents count.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Collection

@@ -1,7 +1,5 @@
 """One SSH connection to a host. It runs the agent there, and carries the tunnel to the centre."""
 
-from __future__ import annotations
-
 import json
 import os
 import queue

@@ -1,7 +1,5 @@
 """Where the tunnel of a host leads, and what a worker at its other end needs to log in."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from pathlib import Path
 from typing import Protocol

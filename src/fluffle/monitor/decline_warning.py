@@ -1,7 +1,5 @@
 """Tells users that the last version is much worse than the best one, and where the best one is."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any

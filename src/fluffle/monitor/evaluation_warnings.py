@@ -1,7 +1,5 @@
 """Which measurements a run lacks, for ``fluffle status``, the live page and the report."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from fluffle.aggregator.ledger.facts.failed_evaluations import FailedEvaluations

@@ -6,8 +6,6 @@
 /readyz    200 if the service is connected to its broker and works; else 503 and the reason
 """
 
-from __future__ import annotations
-
 import socket
 import threading
 from collections.abc import Callable, Iterable, Iterator

@@ -5,8 +5,6 @@ only of the last of them. If a stored run lacks its workers' times, the hours go
 from a worker's first turn to its last update.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any
 

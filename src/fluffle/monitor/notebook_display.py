@@ -1,7 +1,5 @@
 """A live block in a notebook. The block replaces its own output and needs no widget."""
 
-from __future__ import annotations
-
 import importlib
 import io
 import sys

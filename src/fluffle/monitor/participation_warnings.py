@@ -1,7 +1,5 @@
 """Tells users which clients have counted too little or not at all, from a run's summary."""
 
-from __future__ import annotations
-
 from collections.abc import Container, Mapping, Sequence
 from typing import Any
 

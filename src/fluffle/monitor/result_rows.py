@@ -1,7 +1,5 @@
 """Rows of a summary that say which model is a run's result, and where users get it."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any

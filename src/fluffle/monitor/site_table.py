@@ -1,7 +1,5 @@
 """The metrics that sites have shared, as a table for ``fluffle status`` and the report."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping, Sequence
 

@@ -1,7 +1,5 @@
 """Why a run does not progress, in one sentence, for ``fluffle status`` and the live page."""
 
-from __future__ import annotations
-
 import socket
 import time
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """How fast a run makes versions, for ``updates/s`` and ``time left``."""
 
-from __future__ import annotations
-
 from collections import deque
 from typing import NamedTuple
 

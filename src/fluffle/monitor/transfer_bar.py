@@ -1,7 +1,5 @@
 """The progress bar of a site's downloads and uploads, below the log in a terminal."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 

@@ -1,7 +1,5 @@
 """Leads runs whose workers and sites are other processes, as ``fluffle aggregator`` does."""
 
-from __future__ import annotations
-
 import logging
 from contextlib import closing
 from dataclasses import replace

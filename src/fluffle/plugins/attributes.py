@@ -1,7 +1,5 @@
 """Notices when a user's object keeps state in its attributes, which no resumed run has."""
 
-from __future__ import annotations
-
 import hashlib
 import io
 import pickle

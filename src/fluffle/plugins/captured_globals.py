@@ -5,8 +5,6 @@ arguments, and the functions that it calls, with their own values. This module f
 the bytecode to all of them. It executes none of the user's functions.
 """
 
-from __future__ import annotations
-
 import hashlib
 import inspect
 import sys

@@ -4,8 +4,6 @@ Imports are found in the text of the files, so no code is executed, and an aggre
 files as a worker. A module that is imported only with ``importlib`` is not found.
 """
 
-from __future__ import annotations
-
 import ast
 import hashlib
 import inspect

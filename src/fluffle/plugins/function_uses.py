@@ -1,7 +1,5 @@
 """Reads in the bytecode of a function which outer names it uses, and how."""
 
-from __future__ import annotations
-
 import ast
 import dis
 import linecache
@@ -17,7 +15,6 @@ from fluffle.base.syntax import safe_parsing
 
 _LOADS = ("LOAD_GLOBAL", "LOAD_DEREF")
 _STORES = ("STORE_GLOBAL", "STORE_DEREF")
-_ATTRIBUTES = ("LOAD_ATTR", "LOAD_METHOD")
 #: The calls whose first argument is a path to which they only write.
 _WRITES = re.compile(r"(np|numpy)\.save\w*|.*\.(to_csv|savefig)|os\.makedirs")
 _Place = tuple[int, int]
@@ -101,14 +98,14 @@ def _key_at(steps: Sequence[dis.Instruction], at: int) -> str | None:
         first, second, *rest = steps[at + 1 : at + 9]
         if _is_text(first) and (second.opname.endswith("_SUBSCR") or second.argrepr == "[]"):
             return str(first.argval)
-        if first.opname in _ATTRIBUTES and first.argval == "get" and _is_text(second):
+        if first.opname == "LOAD_ATTR" and first.argval == "get" and _is_text(second):
             count = 1  # of arguments. In ``get("rate" + client)``, the text is only a part of one.
             for step in rest:
-                if step.opname in ("PRECALL", "CALL"):
+                if step.opname == "CALL":
                     return second.argval if step.arg == count <= 2 else None
                 if not step.opname.startswith(("LOAD_", "BUILD_LIST", "BUILD_MAP")):
                     break
-                count += step.opname not in _ATTRIBUTES
+                count += step.opname != "LOAD_ATTR"
     return None
 
 
@@ -118,9 +115,9 @@ def _environment_in(steps: Sequence[dis.Instruction]) -> Iterator[dis.Instructio
         if step.argval in ("environ", "getenv") and step.opname != "LOAD_CONST":
             following = steps[at + 1]
             if following.opname == "CONTAINS_OP":
-                yield steps[at - 1 - (step.opname in _ATTRIBUTES)]
+                yield steps[at - 1 - (step.opname == "LOAD_ATTR")]
             else:
-                yield steps[at + 2] if following.opname in _ATTRIBUTES else following
+                yield steps[at + 2] if following.opname == "LOAD_ATTR" else following
 
 
 def _is_within(step: dis.Instruction, spans: Sequence[tuple[_Place, _Place]]) -> bool:

@@ -1,7 +1,5 @@
 """Recognises the objects and errors of code for Keras 2, which TensorFlow had up to 2.15."""
 
-from __future__ import annotations
-
 import re
 
 from fluffle.base.errors import UserError

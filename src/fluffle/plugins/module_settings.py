@@ -2,8 +2,6 @@
 process, which imports these modules afresh.
 """
 
-from __future__ import annotations
-
 import sys
 from argparse import Namespace
 from collections.abc import Iterable, Iterator

@@ -4,8 +4,6 @@ and a byte-order mark.
 Runs compare code in this form. Studies and policies compare its exact bytes.
 """
 
-from __future__ import annotations
-
 import io
 import tokenize
 from collections.abc import Mapping

@@ -6,8 +6,6 @@ each process loads its plug-ins from its own machine. If a plug-in's name arrive
 Fluffle searches for it only in the installed packages and in the folder ``FLUFFLE_TASK``.
 """
 
-from __future__ import annotations
-
 import inspect
 import os
 from collections.abc import Callable, Iterator, Mapping

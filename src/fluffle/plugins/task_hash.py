@@ -3,8 +3,6 @@
 The hash covers the task's file and the local modules that it imports. No code is executed.
 """
 
-from __future__ import annotations
-
 from pathlib import Path, PurePosixPath
 
 from fluffle.plugins.code_files import CodeFiles, code_sha256, files_of

@@ -11,8 +11,6 @@ Python imports this module first. This module then reads the file's path from an
 variable that lists all loaded files.
 """
 
-from __future__ import annotations
-
 import hashlib
 import importlib.util
 import inspect

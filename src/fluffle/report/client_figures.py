@@ -1,7 +1,5 @@
 """Figures that compare clients: their speed, counted updates and turns."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 import numpy as np

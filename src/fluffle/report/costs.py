@@ -1,7 +1,5 @@
 """Costs of a run: worker-hours, their price, and all costs up to the target accuracy."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import numpy as np

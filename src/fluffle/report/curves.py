@@ -7,8 +7,6 @@ others keeps its last value, so that the line ends at the mean that a table show
 If a curve shows validation results, a star marks the result on test examples.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """Each function draws runs with Matplotlib, or raises ``EmptyFigure`` with a reason."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass

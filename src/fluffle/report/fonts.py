@@ -1,7 +1,5 @@
 """Finds installed fonts for characters that the figures' own font lacks, such as Chinese ones."""
 
-from __future__ import annotations
-
 import logging
 import warnings
 from collections.abc import Iterator

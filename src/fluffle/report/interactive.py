@@ -3,8 +3,6 @@
 The HTML file loads nothing: it contains Bokeh's core (1.3 MB; Plotly's would be 4.8 MB).
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any

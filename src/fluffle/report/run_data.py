@@ -1,7 +1,5 @@
 """A run's data as arrays: from its ledger and, for the times of turns, from its events."""
 
-from __future__ import annotations
-
 import json
 import logging
 import os

@@ -4,8 +4,6 @@ one line with a band. In a table, it is one column.
 If no experiment has two or more seeds, each run is a series of its own. So is an unfinished run.
 """
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """The names of settings in tables and figures. The names come from a sweep or from the user."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Sequence
 from contextlib import suppress

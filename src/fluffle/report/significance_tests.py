@@ -4,8 +4,6 @@ With the same seed, all series have the same data partition and first weights, s
 comes from the method. The comparison is Student's paired t-test, two-sided.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import numpy as np

@@ -1,7 +1,5 @@
 """The figure that compares sites: how each version does on each site's held-out examples."""
 
-from __future__ import annotations
-
 from matplotlib.figure import Figure
 from matplotlib.ticker import MaxNLocator, PercentFormatter
 

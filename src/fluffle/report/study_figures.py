@@ -1,7 +1,5 @@
 """The figures beside a study's table: a forest plot, ROC curves and the calibration."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterator
 from pathlib import Path

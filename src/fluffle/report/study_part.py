@@ -1,7 +1,5 @@
 """The part of a report that shows a study's tables, and the figures beside them."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from markupsafe import Markup

@@ -1,7 +1,5 @@
 """The style of figures, for print and for pages with a light or dark theme."""
 
-from __future__ import annotations
-
 import io
 import re
 from collections.abc import Iterable, Sequence

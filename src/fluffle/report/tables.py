@@ -3,8 +3,6 @@
 For several seeds, a cell contains the mean and the standard deviation of the sample.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial

@@ -1,7 +1,5 @@
 """What a sweep's tuning has chosen, as its plan stores it and as captions say it."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress

@@ -6,8 +6,6 @@ made again. Weights of versions that the copied ledger does not contain are left
 find a problem and the run did not change during the copy, the problem is in the run itself.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The results of a run's two baselines, which the run's folder keeps in ``baselines.json``."""
 
-from __future__ import annotations
-
 import logging
 from itertools import product
 from pathlib import Path

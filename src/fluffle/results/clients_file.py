@@ -1,7 +1,5 @@
 """Finds a client by its name in a run's ``clients.json``."""
 
-from __future__ import annotations
-
 from fluffle.aggregator.ledger.client_rows import stored_rows
 from fluffle.aggregator.ledger.reader import LedgerReader
 from fluffle.base.errors import UserError, printable

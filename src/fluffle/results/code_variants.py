@@ -9,8 +9,6 @@ the class refers to, even through ``args.rate`` or ``config["rate"]``. Lists and
 out, because they may follow from the seed.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import logging

@@ -7,8 +7,6 @@ A run that a halving has stopped is finished, but has another length than its sw
 compared only with runs of its own length.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Mapping
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The confusion matrix of a run's version, on the test examples."""
 
-from __future__ import annotations
-
 import json
 from contextlib import suppress
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Warns before a run if its tables or figures will lack a library."""
 
-from __future__ import annotations
-
 import warnings
 from importlib.util import find_spec
 

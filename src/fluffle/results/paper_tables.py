@@ -4,8 +4,6 @@ The head of a column names the unit of its numbers. The spread over the seeds de
 digits the numbers have. The best result of a column is bold.
 """
 
-from __future__ import annotations
-
 import math
 import statistics
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Applies a run's model to a table that is not yet encoded, or to texts."""
 
-from __future__ import annotations
-
 from contextlib import nullcontext
 from functools import partial
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Measures a finished run's result on the test examples, if the run has not done so."""
 
-from __future__ import annotations
-
 import logging
 from pathlib import Path
 

@@ -13,8 +13,6 @@ Metrics other than the accuracy and the loss always describe the global model. P
 so, as in "global auc", but data frames and CSV files keep the name ``auc``.
 """
 
-from __future__ import annotations
-
 import json
 import math
 from collections.abc import Iterable, Mapping, Sequence

@@ -2,8 +2,6 @@
 folder.
 """
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The files from which runs were made, and which commands that read these runs must not replace."""
 
-from __future__ import annotations
-
 import glob
 import os
 import re

@@ -4,8 +4,6 @@
 ``model.encoding.json`` has the encoding of a table.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager

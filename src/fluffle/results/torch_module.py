@@ -4,8 +4,6 @@ A run on a table stores a model that has only layers of ``torch.nn``. PyTorch re
 ``weights_only``, and may make no other objects than these layers.
 """
 
-from __future__ import annotations
-
 import copy
 import io
 import logging

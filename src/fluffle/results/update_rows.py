@@ -1,7 +1,5 @@
 """The rows of ``Run.updates``."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

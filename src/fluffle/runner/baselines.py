@@ -6,8 +6,6 @@ The pooled model has as many turns as the average client has counted updates, ro
 ``training.steps``, more examples do not make a turn longer, so it has a turn for every update.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 from collections.abc import Mapping

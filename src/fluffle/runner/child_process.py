@@ -3,8 +3,6 @@
 Keras can use only one engine in a process, and an aggregator must not import Keras at all.
 """
 
-from __future__ import annotations
-
 import importlib
 import os
 import subprocess

@@ -13,8 +13,6 @@ The ledger and every plan contain the chosen engine. Keras can use only one engi
 so other engines are tested in another process.
 """
 
-from __future__ import annotations
-
 import importlib.util
 import json
 import logging

@@ -5,8 +5,6 @@ folder always has ``model.npz`` and ``version.json``. If this machine can build 
 it also has the framework's file.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import shutil

@@ -1,7 +1,5 @@
 """How many processes a run starts, and when, if the user has not chosen the number of slots."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Saves the models of a finished run for an aggregator, which itself imports no framework."""
 
-from __future__ import annotations
-
 import logging
 from pathlib import Path
 

@@ -5,8 +5,6 @@ A weights file from a run's folder, or a ``.npz`` from ``fluffle export``, is us
 framework, so another process reads the files of Keras and PyTorch.
 """
 
-from __future__ import annotations
-
 import importlib.util
 import json
 import logging

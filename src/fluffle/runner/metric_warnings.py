@@ -1,7 +1,5 @@
 """Before a run, says what its metrics will mean, and what they cannot show."""
 
-from __future__ import annotations
-
 import logging
 import re
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """``fluffle run --hosts``: the workers are on other machines, and the evaluator is a thread."""
 
-from __future__ import annotations
-
 import secrets
 from contextlib import ExitStack
 

@@ -1,7 +1,5 @@
 """One turn of one client in the calling thread, for a debugger or a profiler."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 from tempfile import TemporaryDirectory

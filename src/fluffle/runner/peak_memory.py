@@ -1,7 +1,5 @@
 """The peak memory of a run: this process and its Python children."""
 
-from __future__ import annotations
-
 import threading
 
 import psutil

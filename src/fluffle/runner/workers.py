@@ -1,7 +1,5 @@
 """The workers and the evaluator of a run: threads of this process, or processes of their own."""
 
-from __future__ import annotations
-
 import logging
 import os
 import threading

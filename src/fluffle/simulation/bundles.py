@@ -9,8 +9,6 @@ have the same plan, base and shape. A bundle has at most as many trainings as th
     submit ─> collected ─(the loop waits for any of them)─> bundled: a job of the pool ─> waited for
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Hashable, Sequence
 from dataclasses import dataclass
 from typing import Any

@@ -9,8 +9,6 @@ does not depend on the times of files, which a copy of the run folder may lose::
 Such a file is a hard link to the file of the previous checkpoint or of the run, or else a copy.
 """
 
-from __future__ import annotations
-
 import re
 import zlib
 from collections.abc import Iterable

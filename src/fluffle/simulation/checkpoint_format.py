@@ -8,8 +8,6 @@ such as ``["set", "3", "7"]``. Arrays and records have numbers: ``["shared", 12]
 many turns use is stored once, and is one object again after reading.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import json
 from collections import Counter, deque

@@ -1,7 +1,5 @@
 """Decides when a simulation saves a checkpoint."""
 
-from __future__ import annotations
-
 import math
 import os
 import time

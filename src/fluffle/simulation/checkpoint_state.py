@@ -8,8 +8,6 @@ Users' checkpoints contain the keys of ``PARTS`` and ``RECORDS``, so a key stays
 another name.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from operator import attrgetter
 from typing import Any

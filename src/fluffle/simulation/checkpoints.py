@@ -9,8 +9,6 @@ Kept updates and ``events.jsonl`` only grow, so a checkpoint stores their sizes.
 written as ``.checkpoint/new``, synced and renamed. Only then is the previous checkpoint deleted.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

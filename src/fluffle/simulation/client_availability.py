@@ -1,7 +1,5 @@
 """Tells the coordinator when simulated clients can begin a turn."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 

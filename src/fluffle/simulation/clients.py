@@ -15,8 +15,6 @@ A checkpoint cannot store a turn's generator. It stores the replies that the gen
 With the same replies, a new generator reaches the same action.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import lru_cache, partial
 from hashlib import blake2b

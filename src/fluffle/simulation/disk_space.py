@@ -4,8 +4,6 @@ It is only an estimate, so it refuses no run: a run may end early, clients' stat
 size, and a run goes on without a checkpoint that does not fit.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import shutil

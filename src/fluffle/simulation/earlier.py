@@ -1,7 +1,5 @@
 """Continues from checkpoints of earlier releases."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from fluffle.aggregator.coordinator.coordinator import Coordinator

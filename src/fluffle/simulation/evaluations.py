@@ -1,7 +1,5 @@
 """Evaluates the versions of a simulation. An evaluation takes no virtual time."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial

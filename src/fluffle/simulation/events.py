@@ -3,8 +3,6 @@
 Each scheduled event names the *subject* from which it is scheduled again after a checkpoint.
 """
 
-from __future__ import annotations
-
 import heapq
 import json
 from collections.abc import Callable

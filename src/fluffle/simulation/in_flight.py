@@ -1,7 +1,5 @@
 """The turns that are in flight in a simulation."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Any

@@ -12,8 +12,6 @@ about the same time. A free slot gets a call at once. A process also gets a call
 as this call is full or the event loop waits.
 """
 
-from __future__ import annotations
-
 import heapq
 import os
 import threading

@@ -4,8 +4,6 @@ and gives the same result in each.
 A slot may be another process, so all that a ``TrainClient`` step contains must be picklable.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Sequence
 from contextlib import nullcontext

@@ -6,8 +6,6 @@ again, and nothing needs an ack. The embedded broker still keeps the newest mode
 helper of secure aggregation.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable, Sequence
 

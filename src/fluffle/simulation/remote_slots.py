@@ -1,7 +1,5 @@
 """Spreads a simulation over other processes, each of which becomes a slot."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any
 

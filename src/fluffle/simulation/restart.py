@@ -8,8 +8,6 @@ experiment file has changed, the versions may differ. In this case, the old run 
     replaced-1/     an old run whose versions differ from the new versions
 """
 
-from __future__ import annotations
-
 import logging
 import shutil
 from contextlib import closing

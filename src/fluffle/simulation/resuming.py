@@ -6,8 +6,6 @@ Otherwise, it begins again (``restart``). Only a run with a retired formula chan
 way (``earlier``).
 """
 
-from __future__ import annotations
-
 import logging
 from contextlib import closing, suppress
 from dataclasses import dataclass, replace

@@ -14,8 +14,6 @@ While a client has an update in the open buffer, it also keeps its earlier state
 or ends now, the ledger names that state, and an export uses it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from fluffle.aggregator.coordinator.coordinator import Coordinator

@@ -3,8 +3,6 @@
 The ledger learns of an error only when its report arrives, which can be after a checkpoint.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field

@@ -2,8 +2,6 @@
 clients in one step, trainings run together.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import cast

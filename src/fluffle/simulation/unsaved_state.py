@@ -4,8 +4,6 @@ Strategies, triggers and selections should not do so. But a class that does woul
 wrong results and without any error, so its run begins again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path

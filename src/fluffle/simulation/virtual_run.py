@@ -12,8 +12,6 @@ Between any two events, the run can save a checkpoint. A training is a function 
 checkpoint has only the inputs of the trainings in flight.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 import time

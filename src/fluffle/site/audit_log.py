@@ -49,8 +49,6 @@ also said for how long the training had made no progress. The log has no lines f
 broker, or for the position of a download.
 """
 
-from __future__ import annotations
-
 import errno
 import hashlib
 import json

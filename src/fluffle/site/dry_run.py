@@ -1,7 +1,5 @@
 """Tries a site: trains once with a broker inside this process, so nothing leaves the machine."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Sequence
 from contextlib import closing, suppress

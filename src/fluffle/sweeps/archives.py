@@ -1,7 +1,5 @@
 """Moves run folders between a sweep and workers on other machines, as tar archives in memory."""
 
-from __future__ import annotations
-
 import io
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Finds the study whose one approval covers a sweep."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any

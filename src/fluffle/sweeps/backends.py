@@ -6,8 +6,6 @@ run in a temporary folder until its next checkpoint, and sends the folder back. 
 the run out again. So a lost machine or Ctrl-C costs only the minutes since that checkpoint.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import os

@@ -1,7 +1,5 @@
 """The display of a sweep: how many runs are done, and the remaining time."""
 
-from __future__ import annotations
-
 import logging
 import sys
 import time

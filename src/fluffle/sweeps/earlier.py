@@ -3,8 +3,6 @@ get them too, because a row must not average over two methods. A strategy that i
 gets today's defaults. A retired formula cannot be kept, so tables keep its runs apart.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 from collections.abc import Callable, Iterable

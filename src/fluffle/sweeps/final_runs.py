@@ -4,8 +4,6 @@ They follow from the results of the folds. So they are not in a sweep's stored p
 tables.
 """
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 from pathlib import Path

@@ -13,8 +13,6 @@ that work on the sweep decide from this file, so their decisions are the same::
     {"11": {"quorum=3,seed=42": 0.81, "quorum=5,seed=42": null, …}, "33": {…}}
 """
 
-from __future__ import annotations
-
 import json
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence

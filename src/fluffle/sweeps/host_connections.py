@@ -1,7 +1,5 @@
 """Passes a sweep's runs to the workers of its hosts, as ``run_queue`` decides."""
 
-from __future__ import annotations
-
 import logging
 import secrets
 import socket

@@ -7,8 +7,6 @@ The worker connects through the host's tunnel, and listens on no port. Both ends
 know a key before they read anything else. The centre unpickles nothing.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import pickle

@@ -5,8 +5,6 @@ A run's folder travels as it does to the workers of a cluster, but through the h
 After Ctrl-C, the sweep first fetches the checkpoints of its runs.
 """
 
-from __future__ import annotations
-
 import logging
 import pickle
 import threading

@@ -4,8 +4,6 @@
 for later readers.
 """
 
-from __future__ import annotations
-
 import itertools
 import json
 import re

@@ -1,7 +1,5 @@
 """One run of a sweep, and the label of its settings."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any
 

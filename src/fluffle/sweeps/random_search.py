@@ -4,8 +4,6 @@ Each draw depends only on its number and on the experiment's seed. If you increa
 draws, the earlier draws stay the same.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Where the worker of a cluster or a host keeps its copy of a run's folder."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import re

@@ -1,7 +1,5 @@
 """Does one run of a sweep in this process."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext

@@ -6,8 +6,6 @@ The best attempt counts when none of its faults can be a machine's: every worker
 one worker twice. If no worker can do all trainings, it counts when each has tried twice.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping

@@ -1,7 +1,5 @@
 """The status of a sweep's runs, as their folders show it."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from math import inf
 from pathlib import Path

@@ -4,8 +4,6 @@ A sweep takes the next unfinished run that no other sweep has locked (with a loc
 commands can share a folder, and a killed sweep can continue. ``backends`` does the runs.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import shutil

@@ -2,8 +2,6 @@
 twice. An example is a grid that gains a key, and lists the value that the experiment already had.
 """
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 

@@ -10,8 +10,6 @@ target with the most seeds. If these are equal, ``best_by`` decides. Of equally 
 the first in the grid wins.
 """
 
-from __future__ import annotations
-
 import itertools
 import json
 import math

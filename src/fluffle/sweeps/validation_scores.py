@@ -3,8 +3,6 @@
 ``chooser`` is "halving" or "tuning", for the messages.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import math

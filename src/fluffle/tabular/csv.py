@@ -1,7 +1,5 @@
 """Renders rows as CSV, in which a spreadsheet finds no formula."""
 
-from __future__ import annotations
-
 import csv
 import io
 from collections.abc import Mapping, Sequence

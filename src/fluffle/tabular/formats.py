@@ -1,7 +1,5 @@
 """The formats that a user can choose for a table, and its output in one of them."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 

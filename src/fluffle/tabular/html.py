@@ -1,7 +1,5 @@
 """Renders a table in HTML, with the classes of the report's style sheet."""
 
-from __future__ import annotations
-
 from markupsafe import Markup, escape
 
 from fluffle.tabular.table import PrintedCell, PrintedTable

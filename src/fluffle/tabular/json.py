@@ -1,7 +1,5 @@
 """Renders rows as a JSON file, and a table as the JSON object that a site's page shows."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """Renders a table in LaTeX, so that users' text is printed as it was written."""
 
-from __future__ import annotations
-
 import logging
 import re
 import unicodedata

@@ -1,7 +1,5 @@
 """Renders a table in Markdown, so that users' text is printed as it was written."""
 
-from __future__ import annotations
-
 import re
 
 from fluffle.tabular.table import PrintedCell, PrintedTable, capitalise

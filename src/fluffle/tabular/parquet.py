@@ -1,7 +1,5 @@
 """Writes rows as Parquet with pyarrow, which is an optional library."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 

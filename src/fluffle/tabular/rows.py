@@ -1,7 +1,5 @@
 """A table for programs: rows of unrounded values. The rows may have different columns."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Mapping
 from typing import Any

@@ -1,7 +1,5 @@
 """A table for people. It contains plain text, without the markup of any format."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass

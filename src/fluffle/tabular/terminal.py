@@ -1,7 +1,5 @@
 """Renders a table for a terminal."""
 
-from __future__ import annotations
-
 from rich.console import OverflowMethod
 from rich.table import Table
 from rich.text import Text

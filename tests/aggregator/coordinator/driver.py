@@ -1,7 +1,5 @@
 """Drives a coordinator by hand, and picks out its effects."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Drives a coordinator whose clients are three sites."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from fluffle.schemas import ClientUpdate

@@ -1,7 +1,5 @@
 """The coordinator's rules for clients that fail or are rejected. No I/O: effects are looked at."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Compressed updates at the door: undone where they fit, refused with a reason elsewhere."""
 
-from __future__ import annotations
-
 import warnings
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The coordinator's rules, one test each (docs/architecture.md). No I/O: effects are looked at."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

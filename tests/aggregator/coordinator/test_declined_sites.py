@@ -1,7 +1,5 @@
 """A run that can never make another version ends with a cause and a remedy, and can go on."""
 
-from __future__ import annotations
-
 import pytest
 
 from fluffle.aggregator.ledger.view import read_run_meta

@@ -1,7 +1,5 @@
 """A change of the sites' data is no attack, and no excuse for one."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

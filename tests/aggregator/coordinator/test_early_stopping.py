@@ -1,7 +1,5 @@
 """When evaluations end a run."""
 
-from __future__ import annotations
-
 import pytest
 
 from fluffle.aggregator.coordinator.early_stopping import EarlyStopping

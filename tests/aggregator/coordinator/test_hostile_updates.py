@@ -1,7 +1,5 @@
 """One valid message never takes the model over, nor ends the run of all others."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

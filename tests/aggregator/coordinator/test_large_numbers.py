@@ -1,7 +1,5 @@
 """Numbers and names that a message may carry: bounded, and of no harm where they are shown."""
 
-from __future__ import annotations
-
 import csv
 import io
 import json

@@ -1,7 +1,5 @@
 """Machines may cost time, but never change a result."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

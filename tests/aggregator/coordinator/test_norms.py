@@ -1,7 +1,5 @@
 """Lengths that were measured where an update was trained."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

@@ -1,7 +1,5 @@
 """With ``[dp_sgd]``, no client trains more often than planned, and the run then finishes."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 

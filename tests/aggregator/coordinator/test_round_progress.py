@@ -1,7 +1,5 @@
 """Whatever the keys and the faults, rounds of the default go on, and forget no client."""
 
-from __future__ import annotations
-
 import heapq
 import random
 from collections import Counter

@@ -1,7 +1,5 @@
 """Sites that report their columns count only if these are the same."""
 
-from __future__ import annotations
-
 from fluffle.broker import Envelope
 from fluffle.schemas import ClientUpdate
 from fluffle.schemas.messages import site_update_id

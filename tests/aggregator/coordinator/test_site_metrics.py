@@ -1,7 +1,5 @@
 """The metrics that sites share, and what the aggregator decides with them."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 from pathlib import Path

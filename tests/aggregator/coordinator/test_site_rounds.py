@@ -1,7 +1,5 @@
 """For whom a round among sites waits."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,8 +1,6 @@
 """Resident clients at the aggregator: no turns, one contribution to each (version, attempt), and
 nobody who is not who they say they are."""
 
-from __future__ import annotations
-
 import dataclasses
 import threading
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A client that sends nothing but its updates is awaited, although it trains for long."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.aggregator.scripted_sites import SiteFederation

@@ -1,7 +1,5 @@
 """How long a turn may take before it counts as a dropout."""
 
-from __future__ import annotations
-
 from fluffle.aggregator.coordinator.effects import Assign, Hold, RecordDropouts
 from fluffle.aggregator.coordinator.turn_timeout import TurnTimeout
 from tests.aggregator.coordinator.driver import Driver, none, only

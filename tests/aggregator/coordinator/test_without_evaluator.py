@@ -1,7 +1,5 @@
 """When sites stand in for an evaluator: for version 0, and at the end of a run."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import numpy as np

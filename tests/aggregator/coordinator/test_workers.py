@@ -1,7 +1,5 @@
 """Turns that have timed out or have failed go to other workers."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

@@ -6,8 +6,6 @@ that take the version of the time, train (here: add noise), and send what they h
 written, and steps with the model expected after each.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import random

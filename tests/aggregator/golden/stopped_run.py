@@ -4,8 +4,6 @@
 so at a release, with its code, and never to make a test pass: runs of the field do not change.
 """
 
-from __future__ import annotations
-
 import sqlite3
 import tarfile
 import tempfile

@@ -1,7 +1,5 @@
 """Opens a ledger, and makes records for it."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

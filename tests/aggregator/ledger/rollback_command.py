@@ -1,7 +1,5 @@
 """Runs ``fluffle rollback`` for a test."""
 
-from __future__ import annotations
-
 from typer.testing import CliRunner
 
 from fluffle.commands.app import app

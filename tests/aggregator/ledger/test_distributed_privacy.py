@@ -1,7 +1,5 @@
 """Distributed privacy: what is claimed of sums of rounded noise."""
 
-from __future__ import annotations
-
 from math import erf, pi, sqrt
 
 import numpy as np

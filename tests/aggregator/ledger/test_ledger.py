@@ -1,7 +1,5 @@
 """The ledger and its files: one transaction per record, nothing counted twice or half there."""
 
-from __future__ import annotations
-
 import json
 import os
 import sqlite3

@@ -1,7 +1,5 @@
 """A ledger does not grow with what anybody may send without end."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -2,8 +2,6 @@
 local folder is such a file system.
 """
 
-from __future__ import annotations
-
 import sqlite3
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """What clients say of their own models, over clients: in the summary and in the report."""
 
-from __future__ import annotations
-
 import sqlite3
 from contextlib import closing
 from pathlib import Path

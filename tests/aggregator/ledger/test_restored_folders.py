@@ -1,7 +1,5 @@
 """Run folders that were copied, restored or damaged: refused with one line, left as they are."""
 
-from __future__ import annotations
-
 import errno
 import shutil
 import sqlite3

@@ -1,7 +1,5 @@
 """Older versions at growing distances, and a new run that begins with one of them."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Whether the run in a folder is alive, as every reader sees it."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

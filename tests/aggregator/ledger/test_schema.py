@@ -1,7 +1,5 @@
 """The ledger's schema: an earlier one is migrated, a later one refused."""
 
-from __future__ import annotations
-
 import re
 import sqlite3
 from pathlib import Path

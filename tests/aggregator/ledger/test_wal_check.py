@@ -1,7 +1,5 @@
 """The end of SQLite's log: where it is torn, where it is damaged, and where it just ends."""
 
-from __future__ import annotations
-
 import shutil
 import sqlite3
 from pathlib import Path

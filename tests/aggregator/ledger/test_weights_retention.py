@@ -1,7 +1,5 @@
 """A version keeps its weights until its evaluation is judged, and the space for this is bounded."""
 
-from __future__ import annotations
-
 import random
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Observers learn of a version only after the leader has stored it, or published it."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from fluffle.aggregator.coordinator.effects import Effect, MakeVersion, Publish

@@ -1,7 +1,5 @@
 """Who is here: said once, within bounds, whatever is sent."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """What an aggregator's log tells of a run: versions within bounds, and how it ended."""
 
-from __future__ import annotations
-
 import logging
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A run with secure aggregation in one thread: an aggregator, a helper and clients."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

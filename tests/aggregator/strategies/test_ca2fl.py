@@ -1,7 +1,5 @@
 """CA2FL's cache of every client's last delta: its arithmetic, its bound, and its files."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Central differential privacy: what is clipped, what is added, and what it comes to."""
 
-from __future__ import annotations
-
 import math
 from io import StringIO
 from pathlib import Path

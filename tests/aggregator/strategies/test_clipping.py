@@ -1,7 +1,5 @@
 """Clipping by tensor, and a norm that follows the lengths of deltas, with its noise accounted."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from pathlib import Path
 from typing import Any

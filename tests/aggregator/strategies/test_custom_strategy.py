@@ -1,7 +1,5 @@
 """A strategy from a user's file: what it may be, and what is said where it is not."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

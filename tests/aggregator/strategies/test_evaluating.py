@@ -1,7 +1,5 @@
 """Strategies that decide by evaluations: their effect is in the ledger, once, and is replayed."""
 
-from __future__ import annotations
-
 import sqlite3
 from pathlib import Path
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Weights of any dtype and shape through every strategy: what cannot be averaged stays exact."""
 
-from __future__ import annotations
-
 from itertools import permutations
 
 import ml_dtypes

@@ -1,7 +1,5 @@
 """Rounds with the manual's settings for FedVARP and MIFA follow the formulas of the papers."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Robust rules: order statistics, what bad updates can and cannot do, and what a step costs."""
 
-from __future__ import annotations
-
 import itertools
 import tracemalloc
 from typing import Any

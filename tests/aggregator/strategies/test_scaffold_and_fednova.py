@@ -1,7 +1,5 @@
 """What holds for the two strategies whose updates bring more than the model's tensors."""
 
-from __future__ import annotations
-
 from random import Random
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Secure aggregation in the aggregator: sums as without masks, one set for each buffer."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from pathlib import Path
 from typing import Any

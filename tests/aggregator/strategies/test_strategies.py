@@ -1,7 +1,5 @@
 """What holds for strategies whatever the updates are."""
 
-from __future__ import annotations
-
 import copy
 import math
 from random import Random

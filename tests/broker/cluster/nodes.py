@@ -1,7 +1,5 @@
 """Three real RabbitMQ nodes that are one cluster."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import secrets

@@ -1,7 +1,5 @@
 """RabbitMQ's programs by another way: of another release, or in another network."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import subprocess

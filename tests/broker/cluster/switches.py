@@ -4,8 +4,6 @@ On the first one are nodes 1 and 2, and this process; on the second one node 3, 
 host for clients. A cable that is cut loses what is sent, as a broken one does: nobody is told.
 """
 
-from __future__ import annotations
-
 import os
 import secrets
 import subprocess

@@ -4,8 +4,6 @@ Exactly-once accounting is what a ledger does, and is proved elsewhere; here it 
 owes it: every confirmed update comes, none is acked away, and somebody leads again in time.
 """
 
-from __future__ import annotations
-
 import contextlib
 import random
 import threading

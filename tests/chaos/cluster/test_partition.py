@@ -4,8 +4,6 @@ Of a broker that keeps its metadata in Khepri (4.3; 4.2 by default): with Mnesia
 choose what a partition costs (``cluster_partition_handling``).
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -3,8 +3,6 @@
 ``make test-brokers VERSIONS=4.3 SUITES=chaos-cluster FAULTS=1000 SEED=7`` for a night of it.
 """
 
-from __future__ import annotations
-
 import os
 
 import pytest

@@ -3,8 +3,6 @@
 All nodes at once: 4.3 wants feature flags of every node that 4.0 does not know.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

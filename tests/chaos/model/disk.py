@@ -2,8 +2,6 @@
 ledger and store, and what workers keep for clients.
 """
 
-from __future__ import annotations
-
 import errno
 import sqlite3
 from collections.abc import Iterator

@@ -6,8 +6,6 @@ Exit code 1 where an invariant was broken; of the first such seed the fewest fau
 are printed, with all that happened.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import sys

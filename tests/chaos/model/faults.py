@@ -4,8 +4,6 @@ A fault strikes at the n-th event of its kind of trigger, so that a schedule wit
 faults left out is a schedule too (``minimise`` does that).
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from random import Random

@@ -4,8 +4,6 @@ It reads the ledger through a connection of its own, so it sees what is committe
 knows what workers sent and what the broker still holds.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Iterator
 from typing import TYPE_CHECKING

@@ -13,8 +13,6 @@ What has to hold, whatever breaks:
 3. When nothing breaks any more one leads, and it is the one that is served.
 """
 
-from __future__ import annotations
-
 import heapq
 import itertools
 import threading

@@ -1,7 +1,5 @@
 """Finds the fewest faults that still break an invariant, so that a person can read the history."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 from tests.chaos.model.faults import Fault

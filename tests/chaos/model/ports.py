@@ -5,8 +5,6 @@ port over RabbitMQ does about a lost connection is done here: it takes the lead 
 else has it, and publishes again what was not confirmed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """What a schedule's run is like: an experiment and who works on it, drawn from a seed."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from random import Random
 from typing import Any, Literal

@@ -6,8 +6,6 @@ on real time, so the same seed gives the same interleaving, always. The clock mo
 nobody can run; sometimes a little too far, so that timers and messages meet.
 """
 
-from __future__ import annotations
-
 import heapq
 import itertools
 import math

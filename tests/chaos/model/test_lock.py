@@ -1,7 +1,5 @@
 """Schedules of the leader's lock, and bugs that they find."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

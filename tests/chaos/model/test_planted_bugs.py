@@ -1,7 +1,5 @@
 """A checker that finds nothing proves nothing: eight bugs, planted one by one, are all found."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from functools import cache, partial
 from typing import Any

@@ -1,7 +1,5 @@
 """Some schedules of the model; ``make chaos N=100000`` runs more of the same."""
 
-from __future__ import annotations
-
 from collections import Counter
 from itertools import islice
 

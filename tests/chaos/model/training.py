@@ -1,7 +1,5 @@
 """A trainer that costs microseconds: a function of (base, client, turn), as the real one is."""
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Callable
 

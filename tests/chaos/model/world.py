@@ -8,8 +8,6 @@ Aggregators, workers and sites are processes: a fault ends one, and it is starte
 or a supervisor would. When the faults are used up the world goes on until the run is over.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import logging
 import re

@@ -5,8 +5,6 @@ order; names that were made, changed or removed since their folder was synced ma
 the earlier ones first. A file may have its name and not its data, or its data and no name.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterable
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """The experiment whose aggregator loses power."""
 
-from __future__ import annotations
-
 EXPERIMENT = """
 [experiment]
 name = "power"

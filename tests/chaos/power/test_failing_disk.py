@@ -1,7 +1,5 @@
 """A disk that fails under a real aggregator, call by call: one line, and a restart goes on."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A bit flips in what a run has on its disk: it is said when the run goes on, or by verify."""
 
-from __future__ import annotations
-
 import random
 import shutil
 import sqlite3

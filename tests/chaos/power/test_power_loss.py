@@ -5,8 +5,6 @@ a loss of power could have left at any moment, and each has to hold what the bro
 then: updates that were acked, versions that were published.
 """
 
-from __future__ import annotations
-
 import random
 import re
 import shutil

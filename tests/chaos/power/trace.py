@@ -4,8 +4,6 @@ Only the run folder and the broker's connections are followed. What leaves count
 began, what is made durable from when it ended.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from dataclasses import dataclass, field

@@ -7,8 +7,6 @@ made a version (or ``RECOVERY_S`` are over), so that a slow machine sees as many
 run as a fast one.
 """
 
-from __future__ import annotations
-
 import shutil
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """What goes wrong, when, with whom and for how long: a function of the seed."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """A federation of real processes to do things to, and what has to hold at its end."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import sqlite3

@@ -11,8 +11,6 @@ counted once, whatever the number of copies: a turn that went back to the broker
 and an update whose confirm was lost is published twice.
 """
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from collections.abc import Iterable, Mapping

@@ -1,7 +1,5 @@
 """The experiment for an aggregator and its standby."""
 
-from __future__ import annotations
-
 EXPERIMENT = """
 [experiment]
 name = "standby"

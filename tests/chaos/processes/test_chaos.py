@@ -3,8 +3,6 @@
 ``make chaos-processes FAULTS=100 SEED=7`` for more of it, or for the same again.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import sqlite3

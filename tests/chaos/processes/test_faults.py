@@ -1,7 +1,5 @@
 """The faults of a seed: the same every time, and every kind among them."""
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import get_args
 

@@ -1,7 +1,5 @@
 """Aggregators on two hosts with a run folder each: the leader's is lost, and the other goes on."""
 
-from __future__ import annotations
-
 import os
 import random
 import shutil

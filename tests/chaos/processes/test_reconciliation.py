@@ -1,7 +1,5 @@
 """The checker finds what it is there to find."""
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Real sites, their training processes and their aggregator are killed during SCAFFOLD."""
 
-from __future__ import annotations
-
 import os
 import random
 import time

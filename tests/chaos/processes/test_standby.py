@@ -1,7 +1,5 @@
 """Two aggregators on one host and one run folder: one leads, the other takes over."""
 
-from __future__ import annotations
-
 import re
 import signal
 import sqlite3

@@ -4,8 +4,6 @@
 of an old one are what programs in the field send, so they never change.
 """
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -4,8 +4,6 @@
 schedule are spelt out here, with nothing of ``fluffle``; only X25519 and the AEAD are a library's.
 """
 
-from __future__ import annotations
-
 import hashlib
 import hmac
 import json

@@ -1,7 +1,5 @@
 """A site with a folder, an approved study and real children, on the embedded broker."""
 
-from __future__ import annotations
-
 import textwrap
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, suppress

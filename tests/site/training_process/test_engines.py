@@ -1,7 +1,5 @@
 """Each engine gives the same bytes in the sandbox as in the process that has loaded the task."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

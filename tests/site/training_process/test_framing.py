@@ -1,7 +1,5 @@
 """Any bytes from a child give a checked value or a DecodeError."""
 
-from __future__ import annotations
-
 import io
 import json
 from contextlib import suppress

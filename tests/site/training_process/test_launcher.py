@@ -1,7 +1,5 @@
 """A site's training behind a command's prefix: a script with a queue, and a real Slurm."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Whatever happens to a training process, the site stays and its policy holds."""
 
-from __future__ import annotations
-
 import os
 import random
 import subprocess

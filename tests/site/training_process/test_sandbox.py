@@ -1,7 +1,5 @@
 """Studies that try to get out of the sandbox. They aim only at files and ports of the test."""
 
-from __future__ import annotations
-
 import os
 import socket
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A small Keras task, and variants of it."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Correct scripts get no warning, and who follows a message gets the result of a plain loop."""
 
-from __future__ import annotations
-
 import copy
 
 import numpy as np

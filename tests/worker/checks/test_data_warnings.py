@@ -1,7 +1,5 @@
 """What a run says of examples that a model can be trained on, though nobody wants that."""
 
-from __future__ import annotations
-
 import tracemalloc
 from typing import Any
 

@@ -1,7 +1,5 @@
 """What a task's trial finds before a run begins, in one line; and what it lets through."""
 
-from __future__ import annotations
-
 from itertools import count
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """What holds for one output, one list of metrics or the script's own model holds for each."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

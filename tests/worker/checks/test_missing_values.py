@@ -1,7 +1,5 @@
 """NaN and infinity among examples: refused before a run, unless the model expects them."""
 
-from __future__ import annotations
-
 import numpy as np
 import pandas as pd
 import pytest

@@ -1,7 +1,5 @@
 """What a run says of a model before anything is trained, though it could be trained."""
 
-from __future__ import annotations
-
 import random
 import tomllib
 from collections.abc import Callable

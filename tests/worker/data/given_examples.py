@@ -1,7 +1,5 @@
 """Reads given examples as a task's training data."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

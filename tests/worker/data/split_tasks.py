@@ -1,7 +1,5 @@
 """Makes tasks for tests of held-out examples."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import fluffle as fl

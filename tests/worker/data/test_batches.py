@@ -1,7 +1,5 @@
 """Examples that come in batches, as ``fit`` takes them: the same ones in the same order for all."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Arrays of several clients in one place, and what is held out of them."""
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

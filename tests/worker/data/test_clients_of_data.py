@@ -1,7 +1,5 @@
 """Clients that a reader found in a file are those of a run, with no key to set."""
 
-from __future__ import annotations
-
 import logging
 from typing import Any
 

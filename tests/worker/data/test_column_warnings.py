@@ -1,7 +1,5 @@
 """Columns without measurements get a warning wherever they come from, and others get none."""
 
-from __future__ import annotations
-
 import ast
 
 import numpy as np

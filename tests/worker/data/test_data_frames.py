@@ -1,7 +1,5 @@
 """Wherever data frames enter, their columns are matched by name, with any types of numbers."""
 
-from __future__ import annotations
-
 import re
 from decimal import Decimal
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Classes and columns that a task declares: what a number means, the same at every site."""
 
-from __future__ import annotations
-
 import logging
 from pathlib import Path
 from typing import Any, ClassVar

@@ -1,7 +1,5 @@
 """At a site whose files change, no row changes sides, and no reader takes half a row."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Each likely mistake in a script's data gets its own message, and correct data get none."""
 
-from __future__ import annotations
-
 import itertools
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Partitions: what each kind promises, and what holds for all of them."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Long codes and times reach the task unchanged, or a warning names their column."""
 
-from __future__ import annotations
-
 import numpy as np
 import pandas as pd
 import pytest

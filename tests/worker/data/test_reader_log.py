@@ -1,7 +1,5 @@
 """What readers understood of files is logged before a run trains, once in each run."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterator
 from contextlib import contextmanager

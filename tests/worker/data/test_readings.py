@@ -1,7 +1,5 @@
 """Facts travel with the data. Those that cannot belong to the task that has read the data."""
 
-from __future__ import annotations
-
 import gc
 import io
 import pickle

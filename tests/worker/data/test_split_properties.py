@@ -1,7 +1,5 @@
 """What holds for every split of generated tables. pandas computes what is expected."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from itertools import product
 from pathlib import Path

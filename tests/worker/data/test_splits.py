@@ -1,7 +1,5 @@
 """Splits by groups, classes, time and folds, and the validation share that follows them."""
 
-from __future__ import annotations
-
 import hashlib
 import pickle
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A federation gets the same clients, labels, splits and messages in whichever form it comes."""
 
-from __future__ import annotations
-
 import io
 import pickle
 import re

@@ -5,8 +5,6 @@ The stand-in is in ``tests/gpu/standins/tensorflow``. Its function ``standin_cou
 copies, bytes and kernel launches.
 """
 
-from __future__ import annotations
-
 import ctypes
 import json
 import sys

@@ -6,8 +6,6 @@ for CUDA. To write the file again, run this with requirements/gpu.txt. No GPU is
     python -m tests.worker.engines.gpu_kernels
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from functools import cache
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Small tasks with every kind of examples, for tests of the training on a GPU."""
 
-from __future__ import annotations
-
 import itertools
 from typing import Any
 

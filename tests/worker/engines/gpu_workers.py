@@ -5,8 +5,6 @@ The arguments are the broker's URL, a federation and an empty folder. The stand-
 processes in the file ``STANDIN_GPU`` (see ``tests/gpu/standins/tensorflow/sharing.c``).
 """
 
-from __future__ import annotations
-
 import json
 import os
 import struct

@@ -1,7 +1,5 @@
 """Tasks for each engine whose third batch can hang."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Iterator

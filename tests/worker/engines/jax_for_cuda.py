@@ -1,7 +1,5 @@
 """Lowers the JAX engine's programs for CUDA, which needs no GPU. Prints what they ask of one."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable

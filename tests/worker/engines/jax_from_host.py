@@ -1,7 +1,5 @@
 """Trains and evaluates on JAX with and without room for the examples, and compares the results."""
 
-from __future__ import annotations
-
 import logging
 import sys
 from typing import Any

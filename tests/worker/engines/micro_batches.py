@@ -2,8 +2,6 @@
 largest differences as JSON. A process has only one engine.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from pathlib import Path

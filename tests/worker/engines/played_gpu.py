@@ -1,7 +1,5 @@
 """Lets the CPU play a GPU, and lists the operations of a traced function."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

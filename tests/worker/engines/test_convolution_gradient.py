@@ -1,7 +1,5 @@
 """DP-SGD's vectorised gradients of convolutions are those that TensorFlow gives for single rows."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

@@ -1,7 +1,5 @@
 """Convolutions and poolings computed otherwise: the same values and gradients, at any setting."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

@@ -1,7 +1,5 @@
 """A model's own train_step is what trains it; the GAN of examples/gan.py."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

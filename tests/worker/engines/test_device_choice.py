@@ -3,8 +3,6 @@
 A small library plays NVIDIA's driver. TensorFlow's build for CPUs cannot use its GPUs.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Without clipping and noise, DP-SGD takes the usual step of each Keras model, or refuses it."""
 
-from __future__ import annotations
-
 import sys
 from dataclasses import replace
 from typing import Any

@@ -1,7 +1,5 @@
 """DP-SGD on PyTorch takes the steps of Opacus, and of a loop over the patients."""
 
-from __future__ import annotations
-
 import sys
 from contextlib import nullcontext
 from functools import cache

@@ -1,7 +1,5 @@
 """Plain SGD changes an embedding in place, and only in the rows that a batch has used."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

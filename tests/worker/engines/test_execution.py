@@ -1,7 +1,5 @@
 """Steps run whatever a person has told TensorFlow's compiler."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

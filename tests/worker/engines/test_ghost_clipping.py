@@ -1,7 +1,5 @@
 """Ghost clipping takes the same step as whole gradients, for generated models and patients."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

@@ -6,8 +6,6 @@ test-bus`` sets ``FLUFFLE_TEST_GPU_PYTHON`` to a command that starts Python on t
 NVIDIA's driver.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import os

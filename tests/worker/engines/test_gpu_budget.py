@@ -1,7 +1,5 @@
 """How real processes share one GPU: the budget for examples, and the trial of XLA."""
 
-from __future__ import annotations
-
 import json
 import os
 import random

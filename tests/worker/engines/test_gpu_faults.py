@@ -1,7 +1,5 @@
 """Which errors of the frameworks mean that a GPU is full."""
 
-from __future__ import annotations
-
 import pytest
 
 from fluffle.worker.engines.gpu_faults import memory_error

@@ -1,7 +1,5 @@
 """The JAX engine trains what TensorFlow's does; a process has one engine, so each has its own."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

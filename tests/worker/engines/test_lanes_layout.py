@@ -1,7 +1,5 @@
 """How the JAX engine lays trainings out as rows of examples."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

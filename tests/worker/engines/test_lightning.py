@@ -1,7 +1,5 @@
 """A ``LightningModule`` trains without Lightning's ``Trainer``."""
 
-from __future__ import annotations
-
 from functools import partial
 from pathlib import Path
 from typing import Any

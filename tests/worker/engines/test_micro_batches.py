@@ -1,7 +1,5 @@
 """Micro batches on TensorFlow and JAX, and where they have no effect."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Another thread sees the steps of TensorFlow's loops, and where the user's code hangs."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

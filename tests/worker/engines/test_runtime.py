@@ -1,7 +1,5 @@
 """TensorFlow's process-wide settings, each in a process of its own."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Training on a stream, held against the same examples in memory."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Base models that trainers share as tensors."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

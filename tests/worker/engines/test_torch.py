@@ -1,7 +1,5 @@
 """One client's turn on the PyTorch engine equals a plain PyTorch loop, whatever the model has."""
 
-from __future__ import annotations
-
 import copy
 import math
 import random

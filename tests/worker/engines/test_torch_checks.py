@@ -1,7 +1,5 @@
 """The checks of a PyTorch task, and its ``DataLoader``s. The tests follow each message's advice."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

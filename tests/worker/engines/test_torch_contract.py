@@ -2,8 +2,6 @@
 loop, models that take only some batches, and what Fluffle says about a task.
 """
 
-from __future__ import annotations
-
 import copy
 from typing import Any
 

@@ -3,8 +3,6 @@
 The engines shuffle differently, so a batch has all examples of a client.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A process holds a frozen model once, from a run's checks to its files."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

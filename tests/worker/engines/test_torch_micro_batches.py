@@ -1,7 +1,5 @@
 """On PyTorch, micro batches give the model of whole batches, with the memory of small ones."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

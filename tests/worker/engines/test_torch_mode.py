@@ -1,7 +1,5 @@
 """An evaluation that forgets ``model.eval()`` is refused. One that fine-tunes first is not."""
 
-from __future__ import annotations
-
 import dataclasses
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial

@@ -1,7 +1,5 @@
 """Random PyTorch programs equal a plain loop. ``make oracle-torch`` tries many more."""
 
-from __future__ import annotations
-
 import pytest
 
 pytest.importorskip("torch")

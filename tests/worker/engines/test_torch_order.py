@@ -1,7 +1,5 @@
 """The metrics compare each output with its own target, or the task is told how to change."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

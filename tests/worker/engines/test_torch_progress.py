@@ -1,7 +1,5 @@
 """Another thread sees the steps of the PyTorch engine, and where the user's code hangs."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from pathlib import Path
 

@@ -2,8 +2,6 @@
 loop or is refused.
 """
 
-from __future__ import annotations
-
 import copy
 from functools import partial
 from typing import Any

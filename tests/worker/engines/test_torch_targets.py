@@ -1,7 +1,5 @@
 """PyTorch's metrics are those of one large batch, also if targets are ignored or weighted."""
 
-from __future__ import annotations
-
 from collections import UserDict
 from types import SimpleNamespace
 

@@ -1,7 +1,5 @@
 """An own loss about which the task states nothing gives the right figures, or a remedy."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any
 

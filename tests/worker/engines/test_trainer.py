@@ -1,7 +1,5 @@
 """The compiled trainer, held against Keras's own training and against its promises."""
 
-from __future__ import annotations
-
 import random
 import sys
 import threading

@@ -1,7 +1,5 @@
 """Trainers that one run leaves for the next: the same bytes, and only those of Fluffle's tasks."""
 
-from __future__ import annotations
-
 import gc
 import json
 import os

@@ -1,7 +1,5 @@
 """Small PyTorch models and data for the tests of the PyTorch engine."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import torch

@@ -1,7 +1,5 @@
 """Trains one turn of a PyTorch task, and compares the results."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

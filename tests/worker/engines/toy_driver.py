@@ -1,7 +1,5 @@
 """A small library that plays NVIDIA's driver for two GPUs of 16,000 MiB, but runs no engine."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from pathlib import Path

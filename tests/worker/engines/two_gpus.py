@@ -1,7 +1,5 @@
 """A fixture for a machine with two stand-ins for GPUs."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.worker.engines.toy_driver import with_driver

@@ -1,7 +1,5 @@
 """A table of invented patients, and its encoding by pandas."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Checks scans against the columns that a study declares."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

@@ -1,7 +1,5 @@
 """A reader's argument gives the rows that pandas gives, or a line names the argument."""
 
-from __future__ import annotations
-
 import re
 import warnings
 from dataclasses import replace

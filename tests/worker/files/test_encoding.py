@@ -1,7 +1,5 @@
 """Words and empty cells. The right inputs come from pandas and scikit-learn."""
 
-from __future__ import annotations
-
 import ast
 import re
 from dataclasses import replace

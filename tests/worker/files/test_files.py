@@ -1,7 +1,5 @@
 """Data as people have them, in files; and what they are told of a file that is not right."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Under [dp_sgd] at a site, one more patient in the files changes no other patient's examples."""
 
-from __future__ import annotations
-
 import json
 import os
 import random

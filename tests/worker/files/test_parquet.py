@@ -1,7 +1,5 @@
 """Parquet as Spark, pandas and databases write it."""
 
-from __future__ import annotations
-
 import uuid
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Pictures are read as a person sees them; what is not read is named."""
 
-from __future__ import annotations
-
 import re
 import struct
 import zlib

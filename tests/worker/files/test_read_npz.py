@@ -1,7 +1,5 @@
 """Arrays in files as people save them: under other names, turned, of objects, or empty."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Any

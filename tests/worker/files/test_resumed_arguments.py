@@ -1,7 +1,5 @@
 """In a run that an earlier release began, readers read files as that release did."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path

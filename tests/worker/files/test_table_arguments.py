@@ -1,7 +1,5 @@
 """Tables that can be read in two ways: the default reading, and the argument for the other one."""
 
-from __future__ import annotations
-
 import gzip
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """The same rows give the same inputs, or a line names the column. pandas computes the inputs."""
 
-from __future__ import annotations
-
 import warnings
 from collections.abc import Callable, Iterator
 from functools import partial

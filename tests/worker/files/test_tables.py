@@ -1,7 +1,5 @@
 """Tables as people, spreadsheets and databases save them: what is read, and what is refused."""
 
-from __future__ import annotations
-
 import bz2
 import datetime
 import gzip

@@ -7,8 +7,6 @@ takes all of them in each step, so that no order matters. The model is
 x -> tanh(x a + b) -> softmax(h c + d).
 """
 
-from __future__ import annotations
-
 import json
 import math
 import random

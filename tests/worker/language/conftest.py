@@ -1,7 +1,5 @@
 """A tiny model with random weights and a tokenizer of bytes, in a folder."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Prompts with answers, and the options of a quick run on them."""
 
-from __future__ import annotations
-
 from typing import Any
 
 ANSWERS = {"a?": "yes", "bb?": "no way"}

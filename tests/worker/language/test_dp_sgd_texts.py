@@ -1,7 +1,5 @@
 """A language task trains its adapter with DP-SGD."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

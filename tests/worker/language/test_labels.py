@@ -1,7 +1,5 @@
 """A trained head keeps the meaning of its outputs."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """One turn equals Transformers' ``Trainer``, on tiny random models of many architectures."""
 
-from __future__ import annotations
-
 import copy
 from pathlib import Path
 from typing import Any

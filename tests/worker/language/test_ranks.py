@@ -1,7 +1,5 @@
 """A language task whose clients have different LoRA ranks."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

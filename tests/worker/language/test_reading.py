@@ -1,7 +1,5 @@
 """What ``language_task`` takes from a user's texts, and which tokens the loss counts."""
 
-from __future__ import annotations
-
 import csv
 import json
 from pathlib import Path

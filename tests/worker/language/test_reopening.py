@@ -1,7 +1,5 @@
 """A language run's folder gives the run's own model, and continues only with its own texts."""
 
-from __future__ import annotations
-
 import gc
 import shutil
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Runs of ``language_task`` with a tiny model."""
 
-from __future__ import annotations
-
 import json
 import math
 import shutil

@@ -1,7 +1,5 @@
 """A run with metrics of each kind on one of Keras's engines. Usage: python -m … ENGINE FOLDER"""
 
-from __future__ import annotations
-
 import sys
 import warnings
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Metrics over all examples on TensorFlow and JAX."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

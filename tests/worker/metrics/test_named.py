@@ -1,7 +1,5 @@
 """The named metrics have scikit-learn's values, however the examples are cut into batches."""
 
-from __future__ import annotations
-
 import math
 
 import numpy as np

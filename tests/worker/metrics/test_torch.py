@@ -1,7 +1,5 @@
 """Metrics over all examples on PyTorch."""
 
-from __future__ import annotations
-
 import math
 import warnings
 

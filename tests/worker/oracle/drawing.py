@@ -3,8 +3,6 @@
 Both sides of the oracle draw for themselves, so this module knows Keras and nothing of Fluffle.
 """
 
-from __future__ import annotations
-
 import random
 from dataclasses import dataclass, field
 from typing import Any

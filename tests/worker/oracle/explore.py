@@ -7,8 +7,6 @@ task of the same name. Another process, which has never seen Fluffle, calls ``fi
 weights and the same batches. Exit code 1 where the two differ by more than floating point explains.
 """
 
-from __future__ import annotations
-
 import argparse
 import gc
 import os

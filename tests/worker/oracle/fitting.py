@@ -4,8 +4,6 @@
 each, weights and the last epoch's loss, or why it does not.
 """
 
-from __future__ import annotations
-
 import gc
 import os
 import pickle

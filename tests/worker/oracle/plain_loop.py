@@ -5,8 +5,6 @@ evaluation must give the figures of one batch of all test examples. A program th
 stated what its loss needs may instead be refused with the remedy. Exit code 1 if one differs.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 import warnings

@@ -3,8 +3,6 @@
 Each program is correct in a plain loop over a ``DataLoader``, unless it has a ``cause``.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field

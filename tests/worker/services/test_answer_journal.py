@@ -1,7 +1,5 @@
 """A worker's journal: what it sent, in its own words, whatever becomes of it."""
 
-from __future__ import annotations
-
 import json
 import threading
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Answers to a turn."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

@@ -1,7 +1,5 @@
 """What clients keep: bounded, whole or not at all, and always the state that the server means."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

@@ -1,7 +1,5 @@
 """An evaluator that comes when a run is over, or nearly so."""
 
-from __future__ import annotations
-
 import threading
 
 import pytest

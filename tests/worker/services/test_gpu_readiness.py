@@ -1,7 +1,5 @@
 """A task with its own training code tells by its errors whether the worker's GPU can train."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """What counts as progress, and what the log says about work that stands still."""
 
-from __future__ import annotations
-
 from fluffle.broker.transfer_meter import TransferMeter
 from fluffle.schemas.hang_timeout import FIRST_WARNING_S
 from fluffle.schemas.wire.pause_header import PauseReport

@@ -1,7 +1,5 @@
 """What a worker says of its work: long trainings, each now and then, and that it lives."""
 
-from __future__ import annotations
-
 from fluffle.schemas.hang_timeout import FIRST_WARNING_S
 from fluffle.schemas.wire.pause_header import PauseReport
 from fluffle.schemas.wire.transfer_progress import TransferProgress

@@ -1,7 +1,5 @@
 """How many workers a machine admits."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

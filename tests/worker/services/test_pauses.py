@@ -1,7 +1,5 @@
 """A plan's pauses bind a worker as long as the plan's run does, and no longer."""
 
-from __future__ import annotations
-
 import threading
 from pathlib import Path
 from typing import Any

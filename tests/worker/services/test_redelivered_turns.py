@@ -1,7 +1,5 @@
 """A turn that the broker takes back while it is trained is trained once, however often it comes."""
 
-from __future__ import annotations
-
 import threading
 from collections import Counter
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Who is told to stop sends what it has trained, and waits for the broker only so long."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """A worker under the real clock lives its clients' devices: it waits, and it loses turns."""
 
-from __future__ import annotations
-
 import threading
 from itertools import count, pairwise
 from pathlib import Path

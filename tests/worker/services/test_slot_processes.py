@@ -1,7 +1,5 @@
 """Slots train a ``TorchTask`` in processes. By default, a short run starts none."""
 
-from __future__ import annotations
-
 import os
 import sys
 import threading

@@ -1,7 +1,5 @@
 """A site that stops during an upload on a slow link."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from contextlib import closing

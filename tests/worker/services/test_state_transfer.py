@@ -1,7 +1,5 @@
 """What a worker sends of a client's state, and what it keeps in its folder."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

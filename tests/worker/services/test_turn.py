@@ -1,7 +1,5 @@
 """A client's turn: every row of the protocol, and what holds whatever its driver replies."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Several runs on one worker: each gets its share of slots, and none waits for another's model."""
 
-from __future__ import annotations
-
 import threading
 from collections import Counter
 

@@ -1,7 +1,5 @@
 """A message that calls itself a very new model: nobody trains it, and nobody waits for it."""
 
-from __future__ import annotations
-
 import dataclasses
 import threading
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """A resident site that trains an ``ArrayTask``, against the aggregator's service."""
 
-from __future__ import annotations
-
 import json
 import threading
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The seed and the table ``[training]`` reach an ``ArrayTask``, or the user learns why not."""
 
-from __future__ import annotations
-
 import random
 import threading
 import time

@@ -1,7 +1,5 @@
 """The ``ArrayTask`` that people have copied for PyTorch, with the layers that they add to it."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Arrays without targets on PyTorch."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

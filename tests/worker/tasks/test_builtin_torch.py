@@ -1,7 +1,5 @@
 """Fluffle's own tasks for PyTorch have the networks and the augmentation of the literature."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

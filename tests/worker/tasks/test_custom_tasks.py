@@ -1,7 +1,5 @@
 """A task of one's own: found by file path, loaded under a private name, never from elsewhere."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """A library's error in a refusal."""
 
-from __future__ import annotations
-
 from fluffle.worker.tasks.error_text import quoted
 
 

@@ -1,7 +1,5 @@
 """``keras_task`` and ``torch_task`` take the same forms of data, and both train as ``fit`` does."""
 
-from __future__ import annotations
-
 from functools import cache
 
 import numpy as np

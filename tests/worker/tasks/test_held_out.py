@@ -1,7 +1,5 @@
 """Decisions are made on held-out examples of the clients that take part."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

@@ -1,7 +1,5 @@
 """``keras_task`` without targets, with batches of another size, and with unclear data."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A task of a script's own model and arrays."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Losses and metrics are Keras's own: regression, several labels, text; and mistakes in them."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """Whatever a ``state_dict`` holds is trained rightly, or refused by its name before the run."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """How the global model serves each client, held against the numbers by hand."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Synthetic(alpha, beta): the numbers that the paper's section 5.1 and its generator say."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 from numpy.typing import NDArray

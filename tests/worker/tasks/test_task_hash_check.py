@@ -1,7 +1,5 @@
 """A run names its task, and every machine refuses another. Each run reads the data again."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

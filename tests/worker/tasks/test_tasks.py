@@ -1,7 +1,5 @@
 """The tasks that come with Fluffle: each trains on its real data and learns more than chance."""
 
-from __future__ import annotations
-
 import os
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any

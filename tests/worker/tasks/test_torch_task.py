@@ -1,7 +1,5 @@
 """A ``TorchTask`` takes data, losses and weights in the forms that users of PyTorch have."""
 
-from __future__ import annotations
-
 import gc
 import pickle
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Compares runs of Keras models without targets with ``fit``. Usage: python -m … ENGINE FOLDER"""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A program that builds frozen weights on two devices, of which the second plays a GPU."""
 
-from __future__ import annotations
-
 import os
 import sys
 from typing import Any

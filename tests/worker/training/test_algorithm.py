@@ -1,7 +1,5 @@
 """A client's algorithm of one's own: its loss in the graph, its state, and what is refused."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

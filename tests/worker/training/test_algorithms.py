@@ -1,7 +1,5 @@
 """FedDyn, Ditto and MOON: whole turns of clients against plain NumPy, by the papers."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

@@ -1,7 +1,5 @@
 """DP-SGD bounds each patient's effect, and has the stated noise and samples, on each engine."""
 
-from __future__ import annotations
-
 from contextlib import nullcontext
 from dataclasses import replace
 from functools import partial

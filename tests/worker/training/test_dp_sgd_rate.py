@@ -1,7 +1,5 @@
 """Without a word about the optimizer, DP-SGD learns about as well as at its best fixed rate."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

@@ -1,7 +1,5 @@
 """FedNova (arXiv 2007.07481): what a solver makes of its gradients, and a whole run by hand."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

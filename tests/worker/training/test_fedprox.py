@@ -1,7 +1,5 @@
 """Partial work and the proximal term (FedProx, arXiv 1812.06127) inside the compiled loop."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

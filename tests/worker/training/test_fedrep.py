@@ -1,7 +1,5 @@
 """FedRep: whole turns of a client against plain NumPy, by Algorithm 1 of the paper."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Frozen random weights are the same on all devices, and earlier runs keep theirs."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """What a user's algorithm keeps of a client is there in the client's next turn."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any, ClassVar
 

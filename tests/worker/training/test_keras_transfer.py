@@ -1,7 +1,5 @@
 """Version 0 from a Keras file."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

@@ -1,7 +1,5 @@
 """A model that cannot travel is refused before anything is trained, whatever the broker."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

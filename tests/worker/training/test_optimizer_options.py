@@ -1,7 +1,5 @@
 """Optimizers with parameters, schedules, and state that is kept: against plain NumPy."""
 
-from __future__ import annotations
-
 from functools import cache
 from pathlib import Path
 from typing import Any

@@ -3,8 +3,6 @@
 The oracle knows of the run only who trained when, and in which order a client's examples came.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

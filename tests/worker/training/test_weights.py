@@ -1,7 +1,5 @@
 """Which weights travel ([weights]): adapters, personal layers, frozen ones; all named by path."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 from typing import Any

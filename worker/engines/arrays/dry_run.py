@@ -1,7 +1,5 @@
 """Before a run, tries the first weights and the evaluation of an ``ArrayTask``."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Collection
 

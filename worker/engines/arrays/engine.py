@@ -3,8 +3,6 @@
 In plans, it has the default engine's name: each worker decides by its task.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

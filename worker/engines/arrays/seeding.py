@@ -5,8 +5,6 @@ that draws from them runs alone, with a seed of its own. Other code may run in p
 call of each method shows which kind of code it has.
 """
 
-from __future__ import annotations
-
 import logging
 import random
 import sys

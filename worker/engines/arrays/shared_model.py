@@ -5,8 +5,6 @@ training could load other weights in the middle of a training, even with one slo
 anywhere, for example in a dict or a closure, so a library that has models is reason enough.
 """
 
-from __future__ import annotations
-
 import sys
 from contextlib import AbstractContextManager, nullcontext
 from functools import lru_cache

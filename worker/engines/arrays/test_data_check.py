@@ -3,8 +3,6 @@
 Such a task uses the readers' arrays itself, so Fluffle cannot give its classes other numbers.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any

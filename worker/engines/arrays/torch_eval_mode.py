@@ -3,8 +3,6 @@
 In training mode, dropout and batch normalisation give other metrics than the saved model has.
 """
 
-from __future__ import annotations
-
 import sys
 import threading
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Runs the training and the evaluation of an ``ArrayTask``."""
 
-from __future__ import annotations
-
 import inspect
 import logging
 import math

@@ -8,8 +8,6 @@ computed together. After that, ``before`` or ``after`` is called again, and gets
     lane 1  after ─> training: missing ──┴─> both together ───┴─> after ─> training ─> After
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import Any, Literal

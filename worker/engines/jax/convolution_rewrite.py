@@ -9,8 +9,6 @@ JAX can compute gradients of the replacements, and can run them for several lane
 large windows, and loops other than ``scan``, are not changed.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 from functools import partial, reduce

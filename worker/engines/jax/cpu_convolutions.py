@@ -8,8 +8,6 @@ with several of them at once.
 Arrays have the axes (rows, channels, columns, examples). There can be several axes of columns.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """Tries a task on JAX: checks its examples, and traces its training."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from contextlib import suppress

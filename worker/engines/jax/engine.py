@@ -1,7 +1,5 @@
 """The JAX engine as the registry knows it: keeps the trainer that all threads share."""
 
-from __future__ import annotations
-
 import os
 from importlib.util import find_spec
 from typing import TYPE_CHECKING

@@ -4,8 +4,6 @@ The examples stay on the device if there is room for them. Otherwise, each call 
 copy of only the examples that it uses.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 from typing import Any

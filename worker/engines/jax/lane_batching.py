@@ -12,8 +12,6 @@ lane depends only on the lane's own inputs. An error in one client's training en
 client's turn.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import threading
 import time

@@ -7,8 +7,6 @@ examples, and each step selects its examples. Weights are float32 on the device,
 default.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from operator import itemgetter

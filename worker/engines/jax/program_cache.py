@@ -1,7 +1,5 @@
 """Keeps the compiled programs of a plan. All threads share them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import cache, cached_property
 from typing import Any

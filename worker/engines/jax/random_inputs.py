@@ -2,8 +2,6 @@
 rates. The weights are not made here.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from typing import Any

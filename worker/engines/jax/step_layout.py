@@ -10,8 +10,6 @@ that clients with similar numbers of examples share a program. The program skips
 examples.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 

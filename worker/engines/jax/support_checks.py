@@ -2,8 +2,6 @@
 batches may be padded.
 """
 
-from __future__ import annotations
-
 import math
 from contextlib import suppress
 from typing import Any

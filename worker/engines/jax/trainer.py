@@ -6,8 +6,6 @@ TensorFlow give the same result up to float32 rounding. But the two engines use 
 for the order of examples and for dropout.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import time
 from collections.abc import Callable, Mapping, Sequence

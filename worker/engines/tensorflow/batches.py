@@ -1,7 +1,5 @@
 """Keeps a task's examples as tensors, and selects batches inside TensorFlow's graph."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from numbers import Number

@@ -2,8 +2,6 @@
 of the kernel in a loop, which is slow for small pictures.
 """
 
-from __future__ import annotations
-
 import numpy as np
 import tensorflow as tf
 

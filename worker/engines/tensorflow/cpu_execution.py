@@ -13,8 +13,6 @@ TensorFlow compiles parts of every graph, it adds such calls to all graphs, so a
 default executor.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from contextlib import AbstractContextManager

@@ -8,8 +8,6 @@ model that is not compiled gets the plan's optimizer. The state of optimizers is
 The model's own ``test_step`` is used in evaluations.
 """
 
-from __future__ import annotations
-
 import logging
 from functools import cached_property
 from typing import Any

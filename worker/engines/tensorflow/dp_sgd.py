@@ -1,7 +1,5 @@
 """DP-SGD on TensorFlow. Its functions are traced once, for any number of rows."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress

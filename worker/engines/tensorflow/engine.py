@@ -1,7 +1,5 @@
 """The TensorFlow engine as the registry knows it: chooses the trainer for a plan."""
 
-from __future__ import annotations
-
 import re
 from contextlib import suppress
 from importlib import metadata

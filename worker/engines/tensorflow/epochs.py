@@ -1,7 +1,5 @@
 """Contains the TensorFlow loops over the batches of an epoch, and over several epochs."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import tensorflow as tf

@@ -1,7 +1,5 @@
 """The GPU on which TensorFlow trains."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

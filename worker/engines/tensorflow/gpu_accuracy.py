@@ -4,8 +4,6 @@ Keras's ``argmax`` reads the sign of each prediction as an int32, and TensorFlow
 the host. Without XLA, every step would wait until all its predictions are copied there.
 """
 
-from __future__ import annotations
-
 import keras
 import tensorflow as tf
 

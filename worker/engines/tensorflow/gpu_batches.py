@@ -5,8 +5,6 @@ the operation's inputs there. It cannot gather most kinds of integers on a GPU, 
 tensors on the host. So such examples are stored under another dtype with the same bits.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 

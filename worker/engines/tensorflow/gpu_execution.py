@@ -5,8 +5,6 @@ into a few kernels, as in Keras's ``fit``. It would need seconds to compile the 
 other size, and clients have many sizes. So a shorter last batch runs without XLA.
 """
 
-from __future__ import annotations
-
 import logging
 import warnings
 from collections.abc import Callable

@@ -7,8 +7,6 @@ finite, the step is skipped, and s is halved. After 2,000 good steps in a row, s
 training starts again with the initial s.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

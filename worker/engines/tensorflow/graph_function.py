@@ -1,7 +1,5 @@
 """Compiles a function that each trainer traces for itself."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any

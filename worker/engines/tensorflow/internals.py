@@ -4,8 +4,6 @@ names.
 To import this module does not import TensorFlow.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Computes the gradient of a batch in micro batches, inside the graph."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import tensorflow as tf

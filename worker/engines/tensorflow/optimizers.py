@@ -5,8 +5,6 @@ the same numbers as Keras. Other optimizers run Keras's own code. Each ``reset``
 new state, because a state belongs to one client's turn.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from typing import Any
 

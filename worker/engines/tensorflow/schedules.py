@@ -2,8 +2,6 @@
 the client may keep between turns.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 from typing import Any

@@ -5,8 +5,6 @@ trace at a time. TensorFlow passes variables to a compiled function as it passes
 same function can train several clients at the same time, if each thread has its own variables.
 """
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Sequence
 

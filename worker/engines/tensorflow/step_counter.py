@@ -1,7 +1,5 @@
 """Counts the steps of compiled loops, so that another thread sees them move."""
 
-from __future__ import annotations
-
 from contextlib import AbstractContextManager, nullcontext
 
 import tensorflow as tf

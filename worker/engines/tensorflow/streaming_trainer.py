@@ -5,8 +5,6 @@ prepares the next batches during the training. The loss, the optimizer and the m
 as in ``TensorFlowTrainer``.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from functools import cached_property, partial

@@ -3,8 +3,6 @@
 At any time, clients train from only a few versions, and many clients use the same version.
 """
 
-from __future__ import annotations
-
 import threading
 from collections import OrderedDict
 

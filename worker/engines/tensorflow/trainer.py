@@ -5,8 +5,6 @@ graph. All trainers of the process share one tensor of examples. The trainer cal
 only while it traces the graph, which happens once for each trainer.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import cached_property, partial

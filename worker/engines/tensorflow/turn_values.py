@@ -1,7 +1,5 @@
 """Values in TensorFlow's graph. For each training, the algorithm sets them anew."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import cached_property
 

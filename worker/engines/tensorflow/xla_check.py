@@ -5,8 +5,6 @@ an error. So a separate process tries it, which needs a context of its own on th
 holds only while the process that has asked is alive, so it cannot outlast a change of the driver.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The program with which ``xla_check`` tries XLA. It imports nothing of Fluffle."""
 
-from __future__ import annotations
-
 import os
 import threading
 

@@ -1,7 +1,5 @@
 """DP-SGD on PyTorch: with ``torch.func.vmap`` if the task allows it, or else row by row."""
 
-from __future__ import annotations
-
 import warnings
 from collections.abc import Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress

@@ -8,8 +8,6 @@ Fluffle watches the calls of ``linear``, and not the layers, so hooks and subcla
 A weight that the loss also uses in another way keeps its whole gradient.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from itertools import groupby

@@ -5,8 +5,6 @@ process cannot use the GPU again, and MPS may read other memory. So one patient 
 training. Each check waits for the GPU.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any

@@ -1,7 +1,5 @@
 """Notices if a LightningModule reads a counter of the Trainer, which is 0 without a Trainer."""
 
-from __future__ import annotations
-
 import logging
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Uses MONAI's metrics and random transforms through their public methods."""
 
-from __future__ import annotations
-
 import copy
 import logging
 import math

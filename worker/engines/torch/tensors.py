@@ -1,7 +1,5 @@
 """Converts between NumPy's arrays and PyTorch's tensors, also in bfloat16."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Trains clients on PyTorch: the loop over epochs and batches, and evaluations."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import nullcontext, suppress

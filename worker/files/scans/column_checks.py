@@ -1,7 +1,5 @@
 """Compares the files of one column with what the study declares, and sums them up."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
 from itertools import product

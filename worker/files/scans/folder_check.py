@@ -1,7 +1,5 @@
 """Says how a site's folder fits a study with files. No code of the study runs here."""
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Makes the rows of a study with files, from a site's table and the layouts in its mapping."""
 
-from __future__ import annotations
-
 import glob
 import os
 from collections.abc import Iterable, Iterator

@@ -1,7 +1,5 @@
 """Predicts what MONAI's ``LoadImage`` makes of a file. A site's service must not import MONAI."""
 
-from __future__ import annotations
-
 from pathlib import PurePath
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Finds the files of patterns such as ``imagesTr/{patient}_0000.nii.gz``, and joins them."""
 
-from __future__ import annotations
-
 import glob
 import re
 from collections import Counter, defaultdict

@@ -1,7 +1,5 @@
 """Draws a few of a site's scans with their masks, for the site's own page."""
 
-from __future__ import annotations
-
 import base64
 import io
 from collections.abc import Iterator

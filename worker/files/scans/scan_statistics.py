@@ -1,7 +1,5 @@
 """Reads a scan to its end, in pieces, and keeps only a few numbers about it."""
 
-from __future__ import annotations
-
 import math
 import os
 import re

@@ -3,8 +3,6 @@
 No code of the study runs here, so a person can see the result before an approval.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field

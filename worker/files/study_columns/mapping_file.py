@@ -1,7 +1,5 @@
 """Reads the file in which a site maps its table to the columns of studies."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from pydantic import ValidationError

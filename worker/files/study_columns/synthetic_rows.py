@@ -4,8 +4,6 @@ The task of sites has its whole encoding in the call of a reader. A few made-up 
 encoding, and show whether the task's code changes the inputs afterwards. Nothing trains on them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import cycle, islice
 

@@ -5,8 +5,6 @@ each be a number near 1 or a number above 1,000. Another cell or the user has to
 character is the decimal mark.
 """
 
-from __future__ import annotations
-
 import re
 import unicodedata
 from collections.abc import Callable, Iterable, Mapping, Sequence

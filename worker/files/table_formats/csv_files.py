@@ -1,7 +1,5 @@
 """Reads tables in text files, such as CSV, as people, spreadsheets and Windows save them."""
 
-from __future__ import annotations
-
 import csv
 import io
 import itertools

@@ -3,8 +3,6 @@
 The header gives the delimiter and the number of cells. All else is decided within a record.
 """
 
-from __future__ import annotations
-
 import csv
 import re
 from collections import Counter

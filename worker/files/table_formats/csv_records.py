@@ -1,7 +1,5 @@
 """Splits a text such as CSV into records, and finds its delimiter. It needs no pyarrow."""
 
-from __future__ import annotations
-
 import csv
 import io
 from collections.abc import Callable, Iterable, Iterator

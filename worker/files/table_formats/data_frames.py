@@ -1,7 +1,5 @@
 """Takes the table from a data frame of pandas, Polars or Arrow."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any

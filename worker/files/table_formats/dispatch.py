@@ -1,7 +1,5 @@
 """Opens the file of a table with the reader that its contents need."""
 
-from __future__ import annotations
-
 import csv
 from collections.abc import Callable, Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Reads Parquet files."""
 
-from __future__ import annotations
-
 import uuid
 from contextlib import suppress
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A table as the file has it: column names, cells (text or typed) and the places of the rows."""
 
-from __future__ import annotations
-
 import itertools
 import re
 import unicodedata

@@ -1,7 +1,5 @@
 """Recognises archives and workbooks by their first bytes, because names are often wrong."""
 
-from __future__ import annotations
-
 import bz2
 import gzip
 import io

@@ -1,7 +1,5 @@
 """Reads tables in workbooks: .xlsx, .xls, .xlsb and .ods."""
 
-from __future__ import annotations
-
 import datetime
 import io
 from collections import Counter

@@ -1,7 +1,5 @@
 """Functions on whole pyarrow columns, which the readers of tables use."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from contextlib import suppress

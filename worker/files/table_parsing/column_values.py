@@ -1,7 +1,5 @@
 """Reads the cells of one column as numbers, categories or names."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from contextlib import suppress

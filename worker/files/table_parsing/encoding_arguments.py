@@ -1,7 +1,5 @@
 """Turns the readers' arguments about words and empty cells into a rule for each column."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property

@@ -1,7 +1,5 @@
 """Words what a user can do about a cell that cannot be read, with arguments to paste."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 
 from fluffle.worker.data.feature_encoding import Rule

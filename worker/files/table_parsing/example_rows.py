@@ -1,7 +1,5 @@
 """Finds the rows of a table that are examples, and describes the other rows."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """Reads the examples of one or several tables, and joins them."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Chooses the columns of a table from which a model learns."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import NamedTuple
 

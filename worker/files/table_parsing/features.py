@@ -1,7 +1,5 @@
 """Reads the features of tables by their rules, and encodes them."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Finds in a sheet the named columns, the rows that are examples, and the decimal mark."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from functools import cached_property

@@ -1,7 +1,5 @@
 """Warns of names of classes or clients that may not be meant as names."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator, Set
 

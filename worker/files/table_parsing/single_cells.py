@@ -4,8 +4,6 @@ Afterwards, the columns have only plain numbers and known words. So the code tha
 column finds nothing to decide, and nothing to refuse.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial

@@ -1,7 +1,5 @@
 """Chooses the tables at a path, and decides what names their clients."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Sequence
 from itertools import chain

@@ -1,7 +1,5 @@
 """Decides whether a table's target has numbers or classes."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The facts and warnings about a table's examples, for ``ClientData.understood``."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import permutations

@@ -4,8 +4,6 @@ The ResNets train on pictures that are moved at random. Except in SVHN, the pict
 mirrored at random.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import cache, partial
 

@@ -1,7 +1,5 @@
 """Understands the data of ``keras_task``: with or without targets, and for all clients or each."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 

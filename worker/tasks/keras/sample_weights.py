@@ -1,7 +1,5 @@
 """Computes each training example's weight in the loss: its own weight times its class's weight."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

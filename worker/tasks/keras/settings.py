@@ -4,8 +4,6 @@ Keras makes a copy by calling each ``__init__`` again. This would draw other ran
 what the script has changed since, and apply a ``kernel_regularizer`` that was set too late to act.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from types import FunctionType
 from typing import Any

@@ -1,7 +1,5 @@
 """Reads the environment variables that the user's code names, except those of the machine."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterable, Iterator

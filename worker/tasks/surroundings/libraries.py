@@ -3,8 +3,6 @@
 An object of an unknown kind, such as a logger or an open file, has no parts.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import sys

@@ -3,8 +3,6 @@
 The values of weights do not show whether chance or the user has chosen them.
 """
 
-from __future__ import annotations
-
 import ast
 import inspect
 import re

@@ -5,8 +5,6 @@ times, the name of the device, and *state*, which is whatever a run has changed 
 list of observations. First weights that may be random are marked as a ``Draw``.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import re

@@ -5,8 +5,6 @@ of Fluffle sees it as a pair (x, y), in which x has the items' positions and y t
 rows of a study with files, the pair has the table's other cells.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace

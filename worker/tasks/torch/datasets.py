@@ -1,7 +1,5 @@
 """Describes a ``Dataset`` by what it states. It reads no more items than the labels need."""
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Mapping
 from os import PathLike, fspath

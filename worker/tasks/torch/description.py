@@ -1,7 +1,5 @@
 """Describes the objects that ``torch_task`` gets, for the record of a run's code."""
 
-from __future__ import annotations
-
 import dis
 import hashlib
 import inspect

@@ -1,7 +1,5 @@
 """Finds the label in an item or a batch, and the labels of a whole ``Dataset``."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Reads a ``DataLoader``'s public attributes. Each client then makes such batches itself."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Mapping, Sequence
 from contextlib import suppress

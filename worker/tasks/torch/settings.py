@@ -1,7 +1,5 @@
 """PyTorch's settings for a whole process, which a script may have changed before a run."""
 
-from __future__ import annotations
-
 import sys
 from contextlib import suppress
 from dataclasses import dataclass, replace

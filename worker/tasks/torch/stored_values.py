@@ -1,7 +1,5 @@
 """Hashes the values that a ``Dataset`` stores, so that no file is decoded and no transform runs."""
 
-from __future__ import annotations
-
 import pickle
 from collections.abc import Iterator
 from dataclasses import replace

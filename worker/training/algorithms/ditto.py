@@ -8,8 +8,6 @@ The two trainings of a turn have the same number of steps. w is the global model
 turn. v_k stays with the client. Before the client's first turn, or if v_k was lost, v_k is w.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import numpy as np

@@ -9,8 +9,6 @@ So the term alpha (theta - theta_base) - g_k is added to every gradient. The cli
 Before the client's first turn, or if g_k was lost, g_k is zero. alpha comes with the global model.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import numpy as np

@@ -14,8 +14,6 @@ the same result as the paper's formulas, and also works for Nesterov's momentum 
 combinations. Weight decay and clipping belong to the gradients G, and do not change ``a``.
 """
 
-from __future__ import annotations
-
 import numpy as np
 
 from fluffle.schemas import Tensors

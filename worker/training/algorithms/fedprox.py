@@ -6,8 +6,6 @@ Heterogeneous Networks, arXiv 1812.06127, equation 2::
 So mu (w - w_base) is added to every gradient. w_base is the global model at the turn's start.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from fluffle.schemas.tables.training import ENGINE_NAMES

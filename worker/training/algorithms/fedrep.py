@@ -11,8 +11,6 @@ the body. Head and body use the same optimizer. While the head is trained, the o
 the body does not change, and vice versa.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from fluffle.schemas.tables.training import ENGINE_NAMES

@@ -10,8 +10,6 @@ client's model after its last turn. sim is the cosine. In a client's first turn,
 so l_con is a constant, log 2.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from fluffle.schemas import Tensors, group

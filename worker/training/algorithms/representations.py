@@ -3,8 +3,6 @@
 Keras and PyTorch differ in how they reach into a model, and in the names of their operations.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Sequence
 from contextlib import AbstractContextManager, nullcontext

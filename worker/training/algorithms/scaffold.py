@@ -12,8 +12,6 @@ examples. If c_i was lost, the client uses c instead of c_i, so its steps are no
 client used zero, it would add its c_i to c a second time with its next message.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Literal
 

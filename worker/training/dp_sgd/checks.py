@@ -1,7 +1,5 @@
 """Checks that a task suits DP-SGD, on any engine."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from itertools import pairwise
 

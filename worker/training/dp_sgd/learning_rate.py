@@ -8,8 +8,6 @@ instead. The rate follows only from public settings and the noisy count, so it c
 ``benchmarks/dp_sgd/rates.py`` compares it with the best fixed rate.
 """
 
-from __future__ import annotations
-
 import math
 
 from fluffle.schemas import Plan

@@ -1,7 +1,5 @@
 """Counts the patients whom a training leaves out. The count is exact, so only the log has it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import numpy as np

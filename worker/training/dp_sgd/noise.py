@@ -1,7 +1,5 @@
 """Draws the noise of DP-SGD. The host draws it, because a GPU's generator has a short seed."""
 
-from __future__ import annotations
-
 from collections.abc import Generator, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial

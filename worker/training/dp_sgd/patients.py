@@ -1,7 +1,5 @@
 """Finds the patients whom DP-SGD protects, and draws samples of them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from hashlib import blake2b
 

@@ -8,8 +8,6 @@ patient affects the gradient of another.
 The sum is kept in units of C, so that no choice of C can round the noise away.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 from abc import abstractmethod

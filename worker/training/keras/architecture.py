@@ -1,7 +1,5 @@
 """Stores the layers of a model as text, so that the model can be built without its task's data."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from pathlib import Path

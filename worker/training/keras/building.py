@@ -1,7 +1,5 @@
 """Functions that build Keras models from a seed, and convert their metrics to numbers."""
 
-from __future__ import annotations
-
 import random
 import threading
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Measures a Keras model's metrics over all examples, and tries its metrics of a batch."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress

@@ -6,8 +6,6 @@ themselves. In Keras, stateful recurrent layers continue from the state after th
 Fluffle, each training and each evaluation starts with a state of zeros.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import keras

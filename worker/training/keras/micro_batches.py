@@ -4,8 +4,6 @@ A loss of Keras is a mean. It divides by the examples, by the places that a mask
 sum of the weights.
 """
 
-from __future__ import annotations
-
 import logging
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Reads the files in which Keras 2 or 3 has saved a model or its weights."""
 
-from __future__ import annotations
-
 import io
 import math
 import tempfile

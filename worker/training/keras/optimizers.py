@@ -1,7 +1,5 @@
 """Makes optimizers of Keras, with all their parameters."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import keras

@@ -4,8 +4,6 @@ A task's ``preprocess`` is code, and not part of the Keras model. So a ``.keras`
 preprocessed inputs, whereas a SavedModel takes raw inputs.
 """
 
-from __future__ import annotations
-
 import gc
 import json
 import logging

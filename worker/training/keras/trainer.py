@@ -1,7 +1,5 @@
 """The parts of a trainer that TensorFlow and JAX share: they build and check a Keras model."""
 
-from __future__ import annotations
-
 from abc import abstractmethod
 from collections.abc import Callable
 from functools import partial

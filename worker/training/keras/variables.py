@@ -6,8 +6,6 @@ look-up tables, which are not weights. So if a worker has different look-up tabl
 error instead of computing wrong results.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -3,8 +3,6 @@
 Inside a trainer, weights are numbered as if there were no groups.
 """
 
-from __future__ import annotations
-
 import logging
 import re
 from collections.abc import Callable, Collection, Mapping

@@ -5,8 +5,6 @@ same path and shape. For the rest, such as a last layer for other classes, the t
 are used, and the log reports it.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 from functools import partial

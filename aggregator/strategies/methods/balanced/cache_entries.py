@@ -9,8 +9,6 @@ in rounds. So a replay gives the same bytes, whoever has joined or left. Large d
 not in memory, so code that reads them calls ``release_pages``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import astuple, dataclass, field
 

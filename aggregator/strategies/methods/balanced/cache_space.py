@@ -1,7 +1,5 @@
 """Decides whether there is room for the last delta of every client, and says why not."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 

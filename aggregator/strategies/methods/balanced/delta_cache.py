@@ -27,8 +27,6 @@ keeps the statistics of long-gone weights in the model. With the buffer alone, t
 of the fast clients' inputs.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Iterable
 from dataclasses import replace

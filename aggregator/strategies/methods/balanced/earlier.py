@@ -1,7 +1,5 @@
 """Continues a run that has begun with one of the formulas 1 to 5, from its newest model."""
 
-from __future__ import annotations
-
 from fluffle.aggregator.strategies.arithmetic.state_operations import (
     add_all_to_buffer,
     note_stalenesses,

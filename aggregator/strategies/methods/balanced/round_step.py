@@ -25,8 +25,6 @@ time. It is the model with which the round would end if no further update came. 
 on, and the next version corrects D, until an update arrives that has trained such a version.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import astuple, dataclass, replace

@@ -7,8 +7,6 @@ a round that happens to have only small clients would move the model as far as o
 client, and the small ones would count more than their examples.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 

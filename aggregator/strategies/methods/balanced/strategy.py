@@ -7,8 +7,6 @@ stands in for a late client (``delta_cache``). The coordinator's ``rounds`` says
 benchmarks/defaults compares the strategy with synchronous rounds.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from typing import ClassVar, Literal

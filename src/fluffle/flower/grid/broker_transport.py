@@ -5,8 +5,6 @@ turn carries its message, and an update carries the reply. Workers keep the clie
 run only names them. If a worker is killed, the broker gives its turn to another one.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Flower's interface ``Grid``, through which a ServerApp reaches its nodes."""
 
-from __future__ import annotations
-
 import logging
 import math
 import threading

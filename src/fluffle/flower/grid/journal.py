@@ -7,8 +7,6 @@ The file is a row of entries, each with its turn, length and checksum before it.
 turn replaces an earlier one. Turn 0 has the run's secret. The first damaged entry ends the journal.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import secrets

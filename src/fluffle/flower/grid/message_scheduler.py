@@ -10,8 +10,6 @@ As in every simulation, evaluations take no simulated time.
     the ServerApp stops to wait for it: "late". The node goes on, and the reply can be pulled
 """
 
-from __future__ import annotations
-
 import math
 import threading
 import time

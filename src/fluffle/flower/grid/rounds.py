@@ -5,8 +5,6 @@ messages, one for each client. Other replies count as traffic. If the app has no
 ends when the app sends again after it has received replies, and Fluffle does not know its model.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import time

@@ -2,8 +2,6 @@
 contains is changed only when the ServerApp gets further than before.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from contextlib import ExitStack, closing

@@ -1,7 +1,5 @@
 """Runs a ServerApp from its start to its end, and sets up the parts of its grid."""
 
-from __future__ import annotations
-
 import logging
 import signal
 import time

@@ -5,8 +5,6 @@ pass on arguments and results as they are. If one method calls another, as in a 
 wrapper for privacy, only the outer call counts.
 """
 
-from __future__ import annotations
-
 import inspect
 import io
 from collections.abc import Callable, Iterator

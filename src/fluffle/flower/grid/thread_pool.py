@@ -6,8 +6,6 @@ thread runs at a time: each runs until it has sent its message, and continues wh
 there.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterable
 from concurrent.futures import Executor, Future

@@ -1,7 +1,5 @@
 """Transports take messages to the ClientApp, and bring its answers. They know nothing of time."""
 
-from __future__ import annotations
-
 import time
 from collections import deque
 from concurrent import futures

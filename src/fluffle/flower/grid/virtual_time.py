@@ -5,8 +5,6 @@ Time-outs, a message's ``ttl`` and the ServerApp's ``metadata.created_at`` are o
 After a time-out, the node goes on working, and ``pull_messages`` gives the late reply.
 """
 
-from __future__ import annotations
-
 import sys
 import time
 from collections.abc import Callable, Collection

@@ -1,7 +1,5 @@
 """Lets a ServerApp wait on the run's clock: for nodes, for threads, and in ``time.sleep``."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Collection, Iterator
 from contextlib import ExitStack, contextmanager

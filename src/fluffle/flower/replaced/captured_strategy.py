@@ -5,8 +5,6 @@ apps with a ``server_fn``. The strategy's own code configures each round and eva
 aggregates.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from types import SimpleNamespace

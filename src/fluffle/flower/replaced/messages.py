@@ -5,8 +5,6 @@ An app with ``@app.train()`` reads named records. An app with a ``client_fn`` re
 format is used.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Mapping
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Makes an experiment of the training that a ServerApp starts, and gives the app its result."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from dataclasses import asdict, replace

@@ -1,7 +1,5 @@
 """Runs a ServerApp up to the call that starts its strategy."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager

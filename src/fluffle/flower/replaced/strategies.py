@@ -4,8 +4,6 @@ If the user names no strategy, the one with the same name as the app's takes its
 its paper, and Flower's formula may differ.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Mapping
 from itertools import takewhile

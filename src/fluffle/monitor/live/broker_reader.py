@@ -4,8 +4,6 @@ The view only reads: it declares, consumes and sends nothing. If the broker is n
 view reports this and keeps trying to connect.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from functools import partial

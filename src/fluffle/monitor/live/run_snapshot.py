@@ -4,8 +4,6 @@ Each time, only new records are read, so the cost does not grow with the run. Th
 nothing and reads no weights.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 from collections.abc import Mapping

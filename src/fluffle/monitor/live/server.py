@@ -4,8 +4,6 @@ The server uses server-sent events (https://html.spec.whatwg.org/multipage/serve
 No request can change anything.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time

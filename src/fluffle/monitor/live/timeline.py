@@ -1,7 +1,5 @@
 """What some clients did during the newest versions, for the timeline of the live page."""
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections import defaultdict
 from typing import Any

@@ -8,8 +8,6 @@ written twice, even if a run is resumed or tracked again.
     ledger ─(history, every few seconds)─> rows ─> points ─> tracker: those after its last step
 """
 
-from __future__ import annotations
-
 from fluffle.monitor.tracking.follower import tracked, trackers
 from fluffle.monitor.tracking.tracker import Tracker
 

@@ -1,7 +1,5 @@
 """Follows a run's ledger and passes new measurements to trackers."""
 
-from __future__ import annotations
-
 import logging
 import threading
 from collections.abc import Callable, Iterator, Sequence

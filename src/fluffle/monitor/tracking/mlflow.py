@@ -2,8 +2,6 @@
 run.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """TensorBoard: event files, in a separate folder for each run."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Sequence
 from pathlib import Path

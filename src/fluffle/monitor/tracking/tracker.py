@@ -1,7 +1,5 @@
 """The interface of trackers, which receive the curves of a run while the run continues."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass

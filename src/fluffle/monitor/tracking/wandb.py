@@ -5,8 +5,6 @@ An offline run cannot be read back, so ``<run id>.json`` beside it stores the la
 tag. A resumed run adds another offline run with the same id.
 """
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Sequence

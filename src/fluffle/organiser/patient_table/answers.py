@@ -1,7 +1,5 @@
 """Gets the summary of each site's patients, and keeps it in the folder of the first chosen run."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Mapping, Sequence
 from pathlib import Path

@@ -3,8 +3,6 @@
 A regression's sums have exact counts. The rule of ``study_table.small_counts`` holds for them too.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The figures of one or more sites. They use only what has left, so a total reveals nothing new."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple

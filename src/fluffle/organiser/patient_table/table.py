@@ -1,7 +1,5 @@
 """What the table of patients contains for people and for programs, and its caption."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Sequence
 from dataclasses import asdict, dataclass

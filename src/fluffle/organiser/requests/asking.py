@@ -1,7 +1,5 @@
 """Sends a request of any subject to sites, and collects their answers."""
 
-from __future__ import annotations
-
 import json
 import logging
 import time

@@ -8,8 +8,6 @@
 An answer counts in every state, and progress begins the wait again.
 """
 
-from __future__ import annotations
-
 from math import inf
 from typing import Literal
 

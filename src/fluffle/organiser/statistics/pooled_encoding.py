@@ -1,7 +1,5 @@
 """Finds the values that the task's encoding lacks, from the statistics of all sites."""
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import Any, get_args
 

@@ -3,8 +3,6 @@
 Pooled values are computed only from numbers that the sites have sent, so they reveal nothing more.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Asks the sites of an experiment for statistics of their data."""
 
-from __future__ import annotations
-
 import logging
 from pathlib import Path
 

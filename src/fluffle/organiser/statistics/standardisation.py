@@ -1,7 +1,5 @@
 """Finds the means and deviations of a study's columns before its run begins."""
 
-from __future__ import annotations
-
 import logging
 from pathlib import Path
 

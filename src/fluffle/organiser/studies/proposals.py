@@ -1,7 +1,5 @@
 """The organiser's side of studies: makes a study of an experiment, and finds who has approved."""
 
-from __future__ import annotations
-
 import json
 import logging
 import re

@@ -1,7 +1,5 @@
 """Makes one study of a series of runs, and checks runs against the proposed studies."""
 
-from __future__ import annotations
-
 import logging
 import math
 import time

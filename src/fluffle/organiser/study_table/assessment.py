@@ -1,7 +1,5 @@
 """Lets sites, or the clients of a simulation, measure the chosen versions of finished runs."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager

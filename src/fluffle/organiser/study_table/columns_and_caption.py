@@ -1,7 +1,5 @@
 """What a study's table contains for people and for programs, and its caption."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 
 from fluffle.organiser.study_table.confidence_intervals import Estimate

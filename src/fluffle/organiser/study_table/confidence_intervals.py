@@ -5,8 +5,6 @@ the logarithm, and those of unknown names are symmetric. That of a Dice extends 
 for misses that a small sample has not seen.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Sequence

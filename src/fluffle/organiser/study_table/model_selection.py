@@ -3,8 +3,6 @@
 The choice uses only the runs' ledgers, so no result of a validator can influence it.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """Estimates curves and the calibration from the bins of scores that sites have shared."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import cache
 from statistics import NormalDist

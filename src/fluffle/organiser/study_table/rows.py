@@ -1,7 +1,5 @@
 """The lines of a study's table: each site, all together, and each fold."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """A line's calibration, its sensitivity and specificity, and its wrong scans."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from statistics import fmean
 from typing import NamedTuple

@@ -26,8 +26,6 @@ counts are treated as small. If its policy shares no table of patients, the limi
 ``[evaluation]`` apply instead, and a regression hides counts below 10.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Reads the file with the sites' tables of patients, which ``patient_table.answers`` writes."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from pydantic import TypeAdapter, ValidationError

@@ -1,7 +1,5 @@
 """The epsilon of one run of a study, and that of all its runs together."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Sequence
 from pathlib import Path

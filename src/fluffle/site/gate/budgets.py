@@ -1,7 +1,5 @@
 """What a site has used of its budgets: bytes, updates, privacy, and approved amounts of use."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple

@@ -4,8 +4,6 @@ With secure aggregation, a masked update cannot be checked. So the service submi
 update. The judge checks the tensors, and then masks them.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 from collections.abc import Mapping

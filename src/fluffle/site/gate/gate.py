@@ -36,8 +36,6 @@ withheld update is never sent later. The aggregator sees only that the site does
 the site has too few patients.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 import time

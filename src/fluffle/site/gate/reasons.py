@@ -6,8 +6,6 @@ as one that depends on them. An event with such a reason is withheld. A letter g
 in the place of each, so that it tells no more than the absence of the figures does.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from pydantic import BaseModel

@@ -1,7 +1,5 @@
 """``fl.join``, and the objects that a user's loop gets from it."""
 
-from __future__ import annotations
-
 import logging
 import math
 import operator

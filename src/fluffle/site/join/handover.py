@@ -7,8 +7,6 @@ The service has a thread of its own, and the loop stands in for its training pro
 looks for a model only while the loop asks for one, so a loop that sleeps gets no outdated version.
 """
 
-from __future__ import annotations
-
 import threading
 from dataclasses import dataclass
 from queue import SimpleQueue

@@ -2,8 +2,6 @@
 one array, a list, or a dict, of NumPy's arrays or PyTorch's tensors.
 """
 
-from __future__ import annotations
-
 import re
 import sys
 from collections.abc import Mapping

@@ -12,8 +12,6 @@ because of this column. For images and sequences, each entry of the last axis is
 with values of fewer than ``min_count`` patients is withheld as a whole.
 """
 
-from __future__ import annotations
-
 import hmac
 import math
 from collections.abc import Iterator, Sequence

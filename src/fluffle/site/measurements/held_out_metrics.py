@@ -1,7 +1,5 @@
 """The results of a version on a site's held-out examples, and the message that shares them."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Mapping
 from typing import NamedTuple

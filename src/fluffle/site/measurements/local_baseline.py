@@ -4,8 +4,6 @@ The interval of a difference comes from a jackknife: both models are measured ag
 ``GROUPS`` random groups of the patients. This works for every metric, also for a user's own.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import asdict, dataclass, replace

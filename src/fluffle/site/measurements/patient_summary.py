@@ -15,8 +15,6 @@ With ``min_count = 5``, the rules are these:
 - With fewer than 10 patients, nothing leaves.
 """
 
-from __future__ import annotations
-
 import math
 
 import numpy as np

@@ -4,8 +4,6 @@
 ``observed_to_expected``, ``sensitivity`` and ``dice_missed``.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 

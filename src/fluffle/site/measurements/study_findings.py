@@ -1,7 +1,5 @@
 """Measures a model for the table of a paper, at a site or for a simulated client."""
 
-from __future__ import annotations
-
 import logging
 import math
 from collections.abc import Mapping

@@ -9,8 +9,6 @@ group, or else by its inputs, so an item with different transforms in training a
 The check reads a PyTorch ``Dataset`` once more at each start.
 """
 
-from __future__ import annotations
-
 import hashlib
 import logging
 import secrets

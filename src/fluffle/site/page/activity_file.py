@@ -4,8 +4,6 @@ A file also works if the site runs in a container, and the page outside it. A lo
 shows at once that a site was killed. Where the page cannot see the lock, silence decides.
 """
 
-from __future__ import annotations
-
 import json
 import socket
 import threading

@@ -4,8 +4,6 @@ A browser keeps every link in its history. So the page exchanges the link's secr
 once, and this ends the link. Tokens are never in an address.
 """
 
-from __future__ import annotations
-
 import hmac
 import secrets
 from pathlib import Path

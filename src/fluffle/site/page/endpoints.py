@@ -1,7 +1,5 @@
 """What the site's page may ask, and the answers. Each one reads the site's folder anew."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress

@@ -1,7 +1,5 @@
 """The results of a study's runs at a site, as tables for its page."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path

@@ -5,8 +5,6 @@ from another origin. The secret is in a header and not in a cookie, which the br
 send to all other ports of this machine.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from functools import partial
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Says in sentences what a policy lets leave a site."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from decimal import Decimal
 

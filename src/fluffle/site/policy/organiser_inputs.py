@@ -3,8 +3,6 @@
 A test fails if a message, a plan or a letter has a key or a header that is missing here.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from enum import Enum, auto
 

@@ -1,7 +1,5 @@
 """The policy file of a running site, which people may change at any time."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from pathlib import Path

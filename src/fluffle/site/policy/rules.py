@@ -89,8 +89,6 @@ this number of patients. The key does not limit the task's own metrics, such as 
 With [patient_table], the ``noise`` of [statistics] must be 1 or more.
 """
 
-from __future__ import annotations
-
 import fnmatch
 import hashlib
 import json

@@ -1,7 +1,5 @@
 """Stores a run's best version at a site, beside its result."""
 
-from __future__ import annotations
-
 import logging
 from functools import partial
 from pathlib import Path

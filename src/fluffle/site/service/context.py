@@ -1,7 +1,5 @@
 """What all parts of a site's service share."""
 
-from __future__ import annotations
-
 import shlex
 from functools import partial
 from pathlib import Path

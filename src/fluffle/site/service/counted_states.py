@@ -9,8 +9,6 @@ data can give another result, and either update may count. So the site keeps the
 beside its state, and sends these again.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 

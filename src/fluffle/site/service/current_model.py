@@ -6,8 +6,6 @@ compared with untrained weights. The files follow a decision within seconds, or 
 them takes long.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import math

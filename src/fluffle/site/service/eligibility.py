@@ -3,8 +3,6 @@
 An event may be lost. So a site that trains no more says so again for each attempt and each leader.
 """
 
-from __future__ import annotations
-
 import logging
 from contextlib import suppress
 

@@ -4,8 +4,6 @@ No text of a withdrawn study leaves. If the site is offline, a text waits for th
 dropped if the site is stopped, its policy changes, or the study is withdrawn during this wait.
 """
 
-from __future__ import annotations
-
 import time
 from functools import partial
 

@@ -4,8 +4,6 @@ A file beside the site's current model keeps this across restarts, with the side
 (``fluffle.worker.data.growing_rows``). It has hashes, but no values.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import time

@@ -1,7 +1,5 @@
 """What a site does with the last version of a run, and with the run's result."""
 
-from __future__ import annotations
-
 import logging
 from dataclasses import replace
 from datetime import datetime

@@ -1,7 +1,5 @@
 """Lets a site join and leave runs, and tells the aggregator."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 

@@ -14,8 +14,6 @@ The arrays in ``model.npz`` have the names of the task's ``weights()``. A site t
 ``--state``.
 """
 
-from __future__ import annotations
-
 import json
 import math
 from collections.abc import Mapping

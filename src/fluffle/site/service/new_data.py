@@ -4,8 +4,6 @@ A new child reads them. So no cache of the task keeps old rows, no library's mem
 months, and a sandbox sees a file that was replaced. If that child fails, the old one goes on.
 """
 
-from __future__ import annotations
-
 import logging
 import re
 import time

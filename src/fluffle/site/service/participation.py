@@ -1,7 +1,5 @@
 """A site's part in one run: its trainings, its answers, and the verdicts on them."""
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Callable

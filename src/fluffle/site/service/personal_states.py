@@ -20,8 +20,6 @@ So a state depends only on the site's turns, and not on the number of its restar
 A state that must match the counted updates is in ``counted_states``.
 """
 
-from __future__ import annotations
-
 from fluffle.schemas import GlobalModel, Plan, Tensors
 from fluffle.site.service.counted_states import CountedStates
 from fluffle.worker.services.client_state_store import ClientStates

@@ -1,7 +1,5 @@
 """Tells the aggregator that a site is at work, and for how long this work has not moved."""
 
-from __future__ import annotations
-
 import logging
 import threading
 from collections.abc import Callable, Iterator

@@ -2,8 +2,6 @@
 audit log, which only the running site writes, and to the organiser.
 """
 
-from __future__ import annotations
-
 import logging
 from typing import Any
 

@@ -2,8 +2,6 @@
 with the next version, because a reply may be lost.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import deque
 

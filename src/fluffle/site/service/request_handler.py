@@ -8,8 +8,6 @@ A failure is not kept, because its cause may be outside the basis, such as a mis
 Neither is a refusal that has needed no work.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 import time

@@ -3,8 +3,6 @@
 A job has its own choice of a task and its own training process, so a run keeps both of its own.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable
 from functools import cached_property

@@ -4,8 +4,6 @@ A new ``Subject`` also needs a name in ``site.studies.disclosure_report``. The o
 with ``Requester.ask``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import NamedTuple
 

@@ -3,8 +3,6 @@
 At the end of a run, the leader publishes the last version again, together with the best one.
 """
 
-from __future__ import annotations
-
 import logging
 from pathlib import Path
 

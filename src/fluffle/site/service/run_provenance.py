@@ -1,7 +1,5 @@
 """Describes, for a site's audit log, with which code, policy and data the site serves a run."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

@@ -25,8 +25,6 @@ keeps (personal layers, the optimizer's state) never leaves the site, and surviv
 (``fluffle.site.service.personal_states``).
 """
 
-from __future__ import annotations
-
 import logging
 import os
 from collections.abc import Callable

@@ -15,8 +15,6 @@ awaiting best  has the last version, and waits for the best one
 =============  =====================================================================================
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Collection, Mapping
 from math import inf

@@ -1,7 +1,5 @@
 """One training at a site, with the measurements before and after it."""
 
-from __future__ import annotations
-
 import hmac
 import logging
 import time

@@ -1,7 +1,5 @@
 """Pure functions that decide whether a site needs to train a model."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from fluffle.schemas import Assignment, GlobalModel

@@ -11,8 +11,6 @@ curve P-256. An authority is a key and a certificate (PEM): Fluffle creates one,
 already has one. This module needs cryptography (fluffle[secure]).
 """
 
-from __future__ import annotations
-
 import datetime
 import hashlib
 import os

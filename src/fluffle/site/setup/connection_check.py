@@ -1,7 +1,5 @@
 """Shows whether a site can connect to its broker, and how long a model takes on its link."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 
 from fluffle.base.durations import seconds_unit

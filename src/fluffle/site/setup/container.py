@@ -3,8 +3,6 @@
 A person's commands may run on the host, but the running site sees other paths and other packages.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from dataclasses import dataclass

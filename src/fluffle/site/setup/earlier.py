@@ -1,7 +1,5 @@
 """In earlier releases, the relative paths in ``site.toml`` began in the current folder."""
 
-from __future__ import annotations
-
 import filecmp
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Writes a site's files, which may come from a template or hold a secret."""
 
-from __future__ import annotations
-
 import os
 import re
 from importlib.resources import files

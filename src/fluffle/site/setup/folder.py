@@ -17,8 +17,6 @@ clients/           the state that the site keeps between trainings, such as pers
 federations/NAME/  the audit log, studies, state and models of each further federation
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

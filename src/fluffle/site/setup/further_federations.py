@@ -6,8 +6,6 @@ serves the first federation.
 ``--metrics-port`` shows only the first federation.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import subprocess

@@ -4,8 +4,6 @@ An invitation with a password must be sent over a secure channel. If the invitat
 the site creates its own key.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import tomllib

@@ -1,7 +1,5 @@
 """Marks a site's folder while its process runs, and stops this process."""
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

@@ -5,8 +5,6 @@ the data, but not change them. It logs to the usual place for its kind of servic
 in ``templates/``.
 """
 
-from __future__ import annotations
-
 import getpass
 import os
 import shlex

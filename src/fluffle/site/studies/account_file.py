@@ -9,8 +9,6 @@ If ``account`` in ``site.toml`` names another site's folder, the union includes 
 both files get all lines. Each folder thus keeps the whole sum if the other one is lost.
 """
 
-from __future__ import annotations
-
 import json
 import os
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """Makes the plan of one run that a study allows, before any run has come."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from fluffle.schemas import Plan, UserError

@@ -1,7 +1,5 @@
 """Counts how much of an approved amount of use is used up. The audit log is the only record."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping
 from typing import Any, Literal

@@ -4,8 +4,6 @@ If the site has begun a new audit log, the report still counts the earlier updat
 their epsilon. But it lists only the new log's other messages.
 """
 
-from __future__ import annotations
-
 import json
 import time
 from collections import Counter, defaultdict

@@ -1,7 +1,5 @@
 """A site's part in each run of a study, as its audit log and its account tell it."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """Checks the two paths that a person names for an approval, and says which of them is wrong."""
 
-from __future__ import annotations
-
 import stat
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress

@@ -2,8 +2,6 @@
 federations, present or left, of its earlier logs, and of folders that share its patients.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import islice
 

@@ -12,8 +12,6 @@ run's epsilon from ``summary["privacy"]``, compose ``trainings`` × ``steps`` st
 There, ``trainings`` is the largest number of a client's trainings.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Mapping
 from contextlib import AbstractContextManager, nullcontext

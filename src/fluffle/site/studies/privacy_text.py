@@ -1,7 +1,5 @@
 """Says in sentences what a site's privacy budgets cover, and how much of them is used."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Callable, Iterator, Sequence
 

@@ -1,7 +1,5 @@
 """Shows a person how a proposal differs from the versions that the site has seen before."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace

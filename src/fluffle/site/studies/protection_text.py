@@ -1,7 +1,5 @@
 """Says what protects a study's updates. If runs may differ, the weakest case counts."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from fluffle.base.toml_text import value_text

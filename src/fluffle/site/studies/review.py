@@ -4,8 +4,6 @@ The organiser's texts must not be able to hide anything, so every character that
 be printed is shown as an escape.
 """
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Says in sentences what a site does for a study, how often, and what may vary between runs."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Literal
 

@@ -4,8 +4,6 @@ once, so that its parts cannot contradict each other.
 Each file is read when it is first needed, because a damaged one must not hinder a withdrawal.
 """
 
-from __future__ import annotations
-
 from functools import cached_property
 
 from fluffle.site.policy.description import describe_isolation

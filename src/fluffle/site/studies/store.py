@@ -20,8 +20,6 @@ The running site stores proposals, and commands add decisions. So a decision nee
 A site keeps at most 50 waiting and 20 retracted proposals.
 """
 
-from __future__ import annotations
-
 import getpass
 import json
 import logging

@@ -10,8 +10,6 @@
 No code is imported here.
 """
 
-from __future__ import annotations
-
 import hashlib
 import logging
 import os

@@ -5,8 +5,6 @@ until a person releases one.
     studies/releases.json        copies of the released ones; only people add to them
 """
 
-from __future__ import annotations
-
 import hashlib
 import logging
 import time

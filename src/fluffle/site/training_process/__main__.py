@@ -1,7 +1,5 @@
 """The child's program. It talks on stdin and stdout, because every launcher passes these on."""
 
-from __future__ import annotations
-
 import faulthandler
 import io
 import logging

@@ -1,7 +1,5 @@
 """Copies a model's files from a site's child into the site's folder."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

@@ -8,8 +8,6 @@ The child can return at most 4 GB at once: the weights with the kept state, or t
 statistics.
 """
 
-from __future__ import annotations
-
 import json
 import mmap
 from collections.abc import Callable, Iterable

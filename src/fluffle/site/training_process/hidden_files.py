@@ -1,7 +1,5 @@
 """Finds files that the sandbox hides, and that a task could skip without an error."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterator

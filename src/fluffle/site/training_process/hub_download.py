@@ -1,7 +1,5 @@
 """Downloads models of the Hugging Face hub for a child that will have no network."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Reads from ``site.toml`` how the site starts its training process."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import sys

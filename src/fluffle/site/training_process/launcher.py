@@ -5,8 +5,6 @@ statistics needs a job, too, and a site that stops cancels its job. If the organ
 without ending it, the child stays until the next run, a withdrawal, or a restart of the site.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import shlex

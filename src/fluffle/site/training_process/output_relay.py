@@ -1,7 +1,5 @@
 """Passes on what a child prints. The child never gets the site's terminal or log file itself."""
 
-from __future__ import annotations
-
 import codecs
 import re
 import sys

@@ -1,7 +1,5 @@
 """Tries a study's packages where it would train. None of its code runs, so none needs approval."""
 
-from __future__ import annotations
-
 import ast
 import sys
 from collections.abc import Iterator

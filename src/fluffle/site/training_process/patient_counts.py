@@ -1,7 +1,5 @@
 """Counts the patients in a task's examples, for the policy's minimum."""
 
-from __future__ import annotations
-
 import numpy as np
 from numpy.typing import NDArray
 

@@ -4,8 +4,6 @@ If the study is withdrawn or the site is killed, the child ends within a few sec
 processes that it has started.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import re

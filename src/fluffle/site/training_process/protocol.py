@@ -1,7 +1,5 @@
 """The requests of a site's service to its child, and the child's replies."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from typing import Annotated, Any, Literal, Protocol, Self

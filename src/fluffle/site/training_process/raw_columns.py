@@ -1,7 +1,5 @@
 """Reads a site's training examples as columns. The service turns them into statistics."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from itertools import chain, islice
 

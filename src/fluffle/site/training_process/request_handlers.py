@@ -1,7 +1,5 @@
 """Answers the requests of a site's service. All of a task's code at a site is called from here."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import logging

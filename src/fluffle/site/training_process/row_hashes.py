@@ -1,7 +1,5 @@
 """Gives each example of a site a hash by which it is recognised after the data have changed."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any

@@ -7,8 +7,6 @@ The data are read-only. So a task can read a file of SQLite in WAL mode only wit
 and nobody may write to this file meanwhile.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Finds out, before any code runs, whether a site can start the sandbox that its policy needs."""
 
-from __future__ import annotations
-
 from fluffle.site.policy.rules import SitePolicy
 from fluffle.site.setup.container import Container
 from fluffle.site.setup.folder import POLICY, SiteFolder

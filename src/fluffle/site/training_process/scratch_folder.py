@@ -1,7 +1,5 @@
 """Writes a version as files of the task's library, which the service then reads in pieces."""
 
-from __future__ import annotations
-
 import shutil
 import tempfile
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Lets a study import its own files, even if an installed package has the same name."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterable, Sequence
 from importlib.machinery import ModuleSpec, PathFinder

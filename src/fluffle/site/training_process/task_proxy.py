@@ -6,8 +6,6 @@
 Each request first takes the steps that are missing. So a new child replaces a lost one by itself.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import time

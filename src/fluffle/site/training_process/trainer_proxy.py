@@ -1,7 +1,5 @@
 """A trainer whose work a site's child does."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from dataclasses import dataclass

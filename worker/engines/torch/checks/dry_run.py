@@ -1,7 +1,5 @@
 """Tries a ``TorchTask`` on a few examples, so that a mistake is named before the run."""
 
-from __future__ import annotations
-
 import copy
 import logging
 import re

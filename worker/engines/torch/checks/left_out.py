@@ -1,7 +1,5 @@
 """Finds what a plain loop would train or keep, but a run would leave out."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from functools import partial
 from typing import Any

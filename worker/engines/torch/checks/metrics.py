@@ -1,7 +1,5 @@
 """Tries a ``TorchTask``'s metrics on a few test examples."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from functools import partial
 from typing import Any

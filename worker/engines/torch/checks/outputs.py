@@ -1,7 +1,5 @@
 """Checks before a run whether the outputs and the targets fit the loss and the metrics."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Any
 

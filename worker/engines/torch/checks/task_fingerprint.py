@@ -1,7 +1,5 @@
 """Measures what a PyTorch task does on one batch."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import torch

@@ -1,7 +1,5 @@
 """Says before a run how Fluffle has understood a task's items and its model."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Mapping, Sequence
 from typing import Any

@@ -4,8 +4,6 @@ A loss that couples the examples of a batch, such as a Dice or a ranking loss, h
 So it passes, and counts as a mean over the examples.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace

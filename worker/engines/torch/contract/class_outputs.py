@@ -1,7 +1,5 @@
 """Checks whether a task without ``outputs`` has classes, whose accuracy is the default metric."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 import torch

@@ -1,7 +1,5 @@
 """Checks that a user's loss or metric works with the targets that a ``DataLoader`` gives."""
 
-from __future__ import annotations
-
 import copy
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Runs a task's code on trial batches, and compares a batch in parts with the whole batch."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Checks once in each process that a task has stated what its own loss or step needs."""
 
-from __future__ import annotations
-
 import math
 import warnings
 from contextlib import suppress

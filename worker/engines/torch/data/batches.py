@@ -1,7 +1,5 @@
 """Makes the batches of a task's examples. Arrays are indexed directly, without a ``DataLoader``."""
 
-from __future__ import annotations
-
 import copy
 import dataclasses
 from collections.abc import Callable, Iterator, Mapping, MutableMapping

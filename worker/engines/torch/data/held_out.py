@@ -1,7 +1,5 @@
 """Keeps the random transforms of a training ``Dataset`` away from the held-out examples."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Callable
 from contextlib import suppress

@@ -7,8 +7,6 @@ The sampler of a single loader serves all clients. Fluffle warns if it always dr
 the examples.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

@@ -2,8 +2,6 @@
 not know that the task's code gets tensors there.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Frees the memory of large models, and says how many processes a GPU's memory can hold."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 from itertools import chain

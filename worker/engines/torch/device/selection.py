@@ -1,7 +1,5 @@
 """What PyTorch keeps for a whole process: its device and its threads."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Moves the tensors of a task's own functions to the device, such as a loss's class weights."""
 
-from __future__ import annotations
-
 import copy
 from functools import partial
 from itertools import chain

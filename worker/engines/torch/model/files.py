@@ -1,7 +1,5 @@
 """A version as an ``nn.Module``, a safetensors file or an adapter, and version 0 from these."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Mapping
 from functools import partial

@@ -1,7 +1,5 @@
 """Applies a trained PyTorch model to the inputs of a table."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Writes and reads the adapter of a ``PeftModel``, with the functions of PEFT."""
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Collection, Mapping

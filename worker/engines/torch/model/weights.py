@@ -8,8 +8,6 @@ them, and only their hash is sent. Other buffers are not sent, and begin each tr
 the layers' plain attributes, and the objects of torchmetrics among the layers.
 """
 
-from __future__ import annotations
-
 import copy
 from collections import defaultdict
 from collections.abc import Collection, Iterator

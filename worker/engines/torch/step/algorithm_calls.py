@@ -1,7 +1,5 @@
 """Gives an algorithm the task's outputs and its loss in two calls, as ``Context`` has them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any

@@ -1,7 +1,5 @@
 """Computes a task's outputs and loss for a batch."""
 
-from __future__ import annotations
-
 import copy
 import inspect
 from collections.abc import Callable, Iterator, Mapping

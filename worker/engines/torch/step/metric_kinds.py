@@ -1,7 +1,5 @@
 """Sorts a ``TorchTask``'s metrics by kind, and says how PyTorch's are added up."""
 
-from __future__ import annotations
-
 import inspect
 from functools import partial
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """Adds up the loss and the metrics of a training's or an evaluation's batches."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Mapping
 from contextlib import nullcontext, suppress

@@ -5,8 +5,6 @@ the means. If the task's loss divides by d_i instead, such as a number of tokens
 the further factor (d_i / n_i) / (d / n). An algorithm's own terms do not get this factor.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 
 import torch

@@ -3,8 +3,6 @@
 A trainer makes one optimizer, and empties its state before each training.
 """
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any

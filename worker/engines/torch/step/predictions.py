@@ -1,7 +1,5 @@
 """Reads outputs as predictions, for the accuracy and the named metrics."""
 
-from __future__ import annotations
-
 from typing import NamedTuple, SupportsFloat
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Makes ``torch.cuda`` or ``torch.mps`` answer as if the GPU were there."""
 
-from __future__ import annotations
-
 import os
 from functools import cache
 from types import ModuleType, SimpleNamespace

@@ -1,7 +1,5 @@
 """Adds the GPU when PyTorch is imported, so that other processes start as quickly as usual."""
 
-from __future__ import annotations
-
 import ctypes
 import warnings
 from dataclasses import dataclass

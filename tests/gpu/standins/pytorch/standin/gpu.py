@@ -1,7 +1,5 @@
 """Loads what was compiled from ``gpu.cpp``, and reads its counters."""
 
-from __future__ import annotations
-
 import ctypes
 import os
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Operations that PyTorch calls on a GPU, and that its build for CPUs lacks."""
 
-from __future__ import annotations
-
 from functools import partial
 from types import ModuleType, SimpleNamespace
 from typing import Any
