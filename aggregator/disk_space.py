@@ -29,6 +29,8 @@ class Disk:
     other_models: int = 0
     #: Whether a checkpoint keeps the files that the run has replaced since.
     is_simulation: bool = False
+    #: If the last and the new updates of all clients have at most this size, they stay in memory.
+    memory_bytes: int = 0
     #: Whether the run folder must fit into the broker's log.
     is_replicated: bool = False
     #: The ledger's folder of weights; None if no ledger records the updates.

@@ -20,6 +20,7 @@ import numpy as np
 from fluffle.base.sizes import MIB, human_bytes
 from fluffle.schemas import Tensors
 from fluffle.schemas.codec import iter_pack, unpack
+from fluffle.schemas.rows import RowArray
 from fluffle.schemas.tensors import Array
 
 _log = logging.getLogger(__name__)
@@ -80,7 +81,8 @@ def file_of(tensors: Tensors) -> MappedFile | None:
 
 
 def spill_to_disk(tensors: Tensors, folder: Path | None, is_named: bool = False) -> Tensors:
-    """Returns copies. Large ones are in a file in this folder, unless the folder is None.
+    """Returns tensors that nobody changes, and that keep nothing else in memory. Large ones are in
+    a file in this folder, unless the folder is None.
 
     is_named: whether the file has a name as long as its tensors live, so that the ledger can take
     it over. A crash leaves such a file behind.
@@ -104,7 +106,13 @@ def spill_to_disk(tensors: Tensors, folder: Path | None, is_named: bool = False)
                 "memory",
                 extra={"kind": "stays in memory"},
             )
-    return {key: array.copy() for key, array in tensors.items()}
+    return {key: array if _is_own(array) else array.copy() for key, array in tensors.items()}
+
+
+def _is_own(array: Array | RowArray) -> bool:
+    if isinstance(array, RowArray):
+        return True
+    return array.flags.owndata and array.flags.c_contiguous and not array.flags.writeable
 
 
 def is_mapped(array: Array) -> bool:

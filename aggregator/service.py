@@ -30,9 +30,12 @@ from fluffle.aggregator.replication.replica import Replica
 from fluffle.aggregator.run_context import RunContext
 from fluffle.aggregator.selections.registry import make_selection
 from fluffle.aggregator.strategies.base import default_algorithm
+from fluffle.aggregator.strategies.extras import is_built_in
 from fluffle.aggregator.strategies.methods.balanced.earlier import retired_formula, state_after
 from fluffle.aggregator.strategies.registry import find_user_strategy, make_strategy, with_privacy
 from fluffle.base.logs import warn
+from fluffle.base.memory import memory
+from fluffle.base.sizes import MIB
 from fluffle.broker import AggregatorPort, Closed, Envelope, LeadershipLost
 from fluffle.schemas import GlobalModel, MayPass, Plan, RunStamp, UserError
 from fluffle.schemas.earlier import is_legacy_record
@@ -41,6 +44,9 @@ from fluffle.schemas.privacy_accounting import require_accounting
 from fluffle.schemas.tables.training import ENGINE_NAMES
 
 _log = logging.getLogger(__name__)
+
+#: A simulation keeps the clients' last and new updates in memory up to this size.
+_REMEMBERED_BYTES = 2048 * MIB
 
 #: At this interval, in seconds, the loop checks whether to stop.
 _LOOK_UP_S = 0.5
@@ -220,8 +226,12 @@ class AggregatorService:
             self._ledger.record_announcement(evaluator, version)
 
     def flush(self) -> None:
-        """Write the kept updates of the open buffer to their file."""
+        """Write what a simulation's checkpoint needs in the run's folder: the kept updates of the
+        open buffer, and what a built-in strategy remembers of each client.
+        """
         self._ledger.flush()
+        if self.coordinator is not None and is_built_in(self.experiment):
+            self._ledger.save_cache(self.coordinator.buffer.state)
 
     def close(self) -> None:
         """Close the ledger."""
@@ -399,11 +409,13 @@ class AggregatorService:
         )
 
     def _disk(self) -> Disk:
+        is_simulation = self._run.clock == "virtual"
         return Disk(
             self.folder,
             free_bytes(self.folder),
             other_models(self.experiment, max_older_versions(self.experiment)),
-            is_simulation=self._run.clock == "virtual",
+            is_simulation=is_simulation,
+            memory_bytes=min(_REMEMBERED_BYTES, memory()[1] // 4) if is_simulation else 0,
             is_replicated=self._replica is not None,
             weights_folder=self.folder / WEIGHTS,
         )

@@ -68,7 +68,7 @@ def on_jax(plan, threads: int) -> Loop:  # type: ignore[no-untyped-def]
         for start in range(first * lanes, count, threads * lanes):
             turns = range(start, start + lanes)
             jobs = [Job(str(turn % plan.task.clients), turn) for turn in turns]
-            trainer.train_many(weights, jobs)
+            trainer.train_many([(weights, job) for job in jobs])
 
     return loop
 

@@ -3,6 +3,8 @@
 This module does not import Keras.
 """
 
+from __future__ import annotations
+
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager

@@ -1,5 +1,7 @@
 """Every private name of PyTorch that Fluffle uses. A new release of PyTorch may change them."""
 
+from __future__ import annotations
+
 import sys
 from collections.abc import Callable
 from contextlib import nullcontext
@@ -15,6 +17,14 @@ def add_to_each(tensors: list[Any], others: list[Any], factor: float) -> None:
     import torch
 
     torch._foreach_add_(tensors, others, alpha=factor)
+
+
+def copy_to_each(tensors: list[Any], others: list[Any]) -> None:
+    """Give each tensor the values of the other one, in one call."""
+    import torch
+
+    with torch.no_grad():
+        torch._foreach_copy_(tensors, others)
 
 
 def before_each_operation(call: Callable[[str, Any], None]) -> Any:

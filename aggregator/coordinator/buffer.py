@@ -5,7 +5,8 @@ In deterministic cohorts, updates are aggregated in the order of their clients. 
 until the buffer closes, because only then are all its clients known.
 
 If a strategy only adds up the updates, it gets several updates in one call, in the order of
-arrival. While updates wait for this call, they need at most ``_TOGETHER_BYTES`` of memory.
+arrival. Each call with updates on a GPU copies a sum to the host, so these usually wait for the
+version.
 """
 
 import math
@@ -28,11 +29,12 @@ from fluffle.aggregator.triggers.base import Held
 from fluffle.base.checkpoint_fields import saved_fields
 from fluffle.base.sizes import MIB
 from fluffle.schemas import ClientUpdate, Tensors
+from fluffle.schemas.rows import row_of
 from fluffle.schemas.secure_masks import Member, Words
 from fluffle.schemas.tensors import DTYPES, Spec
 
-#: How many bytes of updates are summed in one call.
-_TOGETHER_BYTES = 16 * MIB
+#: How many bytes of updates on a GPU are summed in one call.
+_TOGETHER_ON_GPU_BYTES = 1024 * MIB
 
 
 class Buffer:
@@ -59,10 +61,11 @@ class Buffer:
         self._quorum = quorum
         self._examples = sum(record.examples for record in self._recorded)
         self._clients = {record.client for record in self._recorded}
-        #: Updates that the strategy has not summed yet, each with its staleness. ``_together``: how
-        #: many updates are summed in one call.
+        #: Updates that the strategy has not summed yet, each with its staleness.
         self._unsummed: list[tuple[ClientUpdate, int]] = []
-        self._together = 1
+        self._update_bytes = 0
+        #: How many bytes of updates on the host are summed in one call.
+        self.together_bytes = 16 * MIB
         #: The updates of the last version.
         self.closed: list[UpdateRecord] = []
         #: The global model. Empty before version 0.
@@ -82,11 +85,21 @@ class Buffer:
 
     def sum_up(self) -> None:
         """Let the strategy add up the updates that it has not summed yet. If necessary, the buffer
-        calls this method itself. A caller that must wait anyway can call it earlier.
+        calls this method itself.
         """
         if self._summing is not None and self._state is not None and self._unsummed:
             self._state = self._summing.accept_all(self._state, self._unsummed)
             self._unsummed = []
+
+    def work_ahead(self) -> None:
+        """Do now what would otherwise delay the next version. Call this instead of waiting."""
+        if self._unsummed and not row_of(self._unsummed[-1][0].tensors):
+            self.sum_up()
+
+    @property
+    def takes_rows(self) -> bool:
+        """Whether the strategy can use an update that stays on a GPU (``schemas.rows``)."""
+        return self._summing is not None
 
     @property
     def remembers(self) -> bool:
@@ -136,8 +149,8 @@ class Buffer:
 
     def _expect(self, model: Tensors) -> None:
         self.model, self.expected = model, update_spec(self._strategy, model)
-        size = sum(DTYPES[dtype].itemsize * math.prod(s) for dtype, s in self.expected.values())
-        self._together = _TOGETHER_BYTES // max(1, size)
+        sizes = (DTYPES[dtype].itemsize * math.prod(s) for dtype, s in self.expected.values())
+        self._update_bytes = sum(sizes)
 
     def add(self, update: ClientUpdate, record: UpdateRecord) -> None:
         """Add an update to the buffer."""
@@ -154,7 +167,8 @@ class Buffer:
             self._state = self._strategy.accept(self.state, update, staleness)
             return
         self._unsummed.append((update, staleness))
-        if len(self._unsummed) >= self._together:
+        most = _TOGETHER_ON_GPU_BYTES if row_of(update.tensors) else self.together_bytes
+        if (len(self._unsummed) + 1) * self._update_bytes > most:
             self.sum_up()
 
     @property

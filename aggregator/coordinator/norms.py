@@ -11,8 +11,9 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from fluffle.aggregator.strategies.arithmetic.summation import squared_norm
+from fluffle.aggregator.strategies.arithmetic.summation import blocks, squared_norm
 from fluffle.schemas import Tensors
+from fluffle.schemas.rows import row_of
 from fluffle.schemas.tensors import Array, is_bounded, is_float
 
 #: The number of values in one dot product. BLAS splits longer products among threads, and this
@@ -62,6 +63,10 @@ def norms_of(tensors: Tensors, model: Tensors, sends: str) -> dict[str, float]:
     if isinstance(tensors, TensorsWithNorms) and (known := tensors.norms(model, sends)) is not None:
         return known
     squares: dict[str, float] = {}
+    row = row_of(tensors)
+    if row and all(row.base is None or row.base[key] is model.get(key) for key in row.layout.parts):
+        squares["trainable"] = row.square
+        tensors = {key: array for key, array in tensors.items() if key not in row.layout.parts}
     with np.errstate(all="ignore"):  # if a value is not finite, the length is not finite
         for key, array in tensors.items():
             if is_float(array):
@@ -92,15 +97,13 @@ def _squared(values: Array, base: Array | None) -> float:
     flat: NDArray[Any] = values.ravel()
     other: NDArray[Any] | None = None if base is None else base.ravel()
     total = 0.0
-    while flat.size >= _BLOCK:
-        count = min(_AT_ONCE, flat.size - flat.size % _BLOCK)
-        numbers = flat[:count] if other is None else flat[:count] - other[:count]
-        rows = numbers.reshape(-1, 1, _BLOCK)
-        for square in (rows @ rows.transpose(0, 2, 1)).reshape(-1).tolist():
+    for part in blocks(flat.size, _AT_ONCE):
+        numbers = flat[part] if other is None else flat[part] - other[part]
+        whole = numbers.size - numbers.size % _BLOCK
+        rows, rest = numbers[:whole].reshape(-1, 1, _BLOCK), numbers[whole:]
+        for square in (rows @ rows.transpose(0, 2, 1)).reshape(-1).tolist() if whole else ():
             total += square  # sum() would round differently
-        flat, other = flat[count:], None if other is None else other[count:]
-    rest = flat if other is None else flat - other
-    total += float(rest.dot(rest))
+        total += float(rest.dot(rest))
     # The square can overflow float32 although the length itself is valid.
     return total if isfinite(total) else squared_norm(values, base)
 

@@ -3,7 +3,7 @@
 A version changes only a few entries, but all entries together are as large as one model for each
 client. So a version writes only the entries whose arrays the strategy has replaced. A user's
 strategy may also change them in place, so the hashes of its entries are compared. The version's
-transaction stores the names of the new files.
+transaction stores the names of the new files. A simulation writes them only with its checkpoints.
 
 A large delta of balanced is only in a file (``mapped``), which has a row of its own. The names in
 this file have no prefix. So the file to which an update was spilled on arrival serves first a saved
@@ -25,6 +25,8 @@ PREFIX = "cache/"
 #: has a slash.
 OPEN = "new/"
 DELTA = "/delta"
+#: A key in a simulation's ledger, if its strategy has entries. They may be in no file.
+HAS_CACHE = "has_cache"
 
 
 class CacheFiles:

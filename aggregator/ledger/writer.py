@@ -32,6 +32,7 @@ from fluffle.aggregator.ledger.rollback_versions import RollbackVersions, keeps_
 from fluffle.aggregator.ledger.site_results import delete_means, insert_result, newest_yardstick
 from fluffle.aggregator.ledger.start_or_resume import RunEntry
 from fluffle.aggregator.ledger.strategy_cache import (
+    HAS_CACHE,
     OPEN,
     PREFIX,
     CacheFiles,
@@ -53,7 +54,15 @@ from fluffle.aggregator.strategies.base import State, model_of
 from fluffle.aggregator.strategies.extras import is_built_in
 from fluffle.aggregator.strategies.methods.balanced.earlier import retired_formula, without_retired
 from fluffle.base.checkpoint_fields import saved_fields
-from fluffle.schemas import Assignment, ClientFailed, Evaluation, Tensors, encode, tensors_sha256
+from fluffle.schemas import (
+    Assignment,
+    ClientFailed,
+    Evaluation,
+    Tensors,
+    UserError,
+    encode,
+    tensors_sha256,
+)
 from fluffle.schemas.codec import Buffer
 from fluffle.schemas.metrics.site_metrics import EVALUATOR, evaluation_set_name
 
@@ -182,7 +191,9 @@ class Ledger(RunEntry):
         size = sum([array.nbytes for array in model.values()])
         sha256 = start_hashing(self._beside, partial(tensors_sha256, model), size)
         file = self.store.write("model", made.version, self.epoch, kept)
-        entries = self._cache.write_new(made.state, made.version, self.epoch)
+        # A simulation continues only from its checkpoints, which call ``save_cache``.
+        is_real = self.meta.get("clock") != "virtual"
+        entries = self._cache.write_new(made.state, made.version, self.epoch) if is_real else {}
         places = self._sync_archive()
         with self._transaction():
             self._add_records(made.records, sizes, places)
@@ -211,6 +222,8 @@ class Ledger(RunEntry):
                 [(made.version, version) for version in made.heard],
             )
             self._add_entries(entries)
+            if not is_real and any(key.startswith(PREFIX) for key in made.state):
+                self._set(**{HAS_CACHE: "1"})
             if self._has_user_strategy:
                 self._forget_deleted_entries()
             delete_other_states(self._db, states)
@@ -244,6 +257,23 @@ class Ledger(RunEntry):
             self._add_entries(entries)
             self._set(turn=saved.turn, elapsed_s=elapsed_s, buffer_file=file)
         for superseded in sorted(before - self._buffer_files()):
+            self.store.discard(superseded)
+
+    def save_cache(self, state: State) -> None:
+        """Record the strategy's arrays for each client, as they were at the newest version. In
+        ``state``, files replace large deltas. Raises: UserError if the disk is full.
+        """
+        before = {*self.cache_files()}
+        closed = {key: array for key, array in state.items() if not key.startswith("buffer/")}
+        try:
+            entries = self._cache.write_new(closed, self.latest_version(), self.epoch)
+            with self._transaction():
+                self._add_entries(entries)
+        except UserError:
+            self._cache.remember({})  # no row names the files that were written
+            raise
+        state |= closed
+        for superseded in sorted(before - {*self.cache_files()}):
             self.store.discard(superseded)
 
     def leave_formula(self, state: State) -> None:

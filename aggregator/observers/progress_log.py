@@ -3,6 +3,8 @@
 Commands with a live display turn this logger off.
 """
 
+from __future__ import annotations
+
 import logging
 from collections.abc import Callable
 from typing import TYPE_CHECKING

@@ -5,6 +5,8 @@ available clients. ``observe`` receives every closed version in order. After a r
 receives all closed versions again, so a crash does not change any choice.
 """
 
+from __future__ import annotations
+
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property

@@ -6,6 +6,8 @@ the buffer without asking the trigger. A buffer with fewer than ``min_updates`` 
 closes.
 """
 
+from __future__ import annotations
+
 from collections.abc import Collection
 from dataclasses import dataclass
 from typing import TYPE_CHECKING

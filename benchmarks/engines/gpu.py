@@ -114,8 +114,8 @@ def with_fluffle(trainer: Any, lanes: int, updates: int) -> tuple[float, float]:
         if lanes == 1:
             weights = trainer.train(weights, Job(client, turn)).tensors
             return
-        jobs = [Job(str((turn + lane) % CLIENTS), turn) for lane in range(lanes)]
-        weights = trainer.train_many(weights, jobs)[0].tensors
+        work = [(weights, Job(str((turn + lane) % CLIENTS), turn)) for lane in range(lanes)]
+        weights = trainer.train_many(work)[0].tensors
 
     rate = lanes * per_second(update, updates)
     metrics, _ = trainer.evaluate(weights)
@@ -160,7 +160,7 @@ def measure(engine: str, options: argparse.Namespace) -> bool:
         task.images = options.images or task.images
         trainer: Any = make_trainer(plan_of(task, engine))
         row(name, "Fluffle", *with_fluffle(trainer, 1, options.updates))
-        if (lanes := getattr(trainer, "lanes", 1)) > 1:
+        if (lanes := trainer.lanes) > 1:
             row(name, f"Fluffle, {lanes} lanes", *with_fluffle(trainer, lanes, options.updates))
         row(name, "`fit`", *with_fit(trainer.task, options.updates))
     return min(accuracies) >= LEARNED

@@ -3,6 +3,8 @@
 ``import fluffle`` does not import TensorFlow, pandas, Matplotlib or the command line.
 """
 
+from __future__ import annotations
+
 import logging
 from typing import TYPE_CHECKING, Any
 

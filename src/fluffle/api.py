@@ -1,5 +1,7 @@
 """``fl.run``, ``fl.load`` and the other functions for whole runs."""
 
+from __future__ import annotations
+
 import logging
 import os
 import threading

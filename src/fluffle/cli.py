@@ -2,6 +2,8 @@
 large.
 """
 
+from __future__ import annotations
+
 import gc
 import io
 import os

@@ -1,5 +1,7 @@
 """A run as an object: its numbers as tables, its model, its curves, and its checks."""
 
+from __future__ import annotations
+
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass

@@ -338,16 +338,13 @@ def alone_and_together(algorithm: str) -> None:
     for turn in (7, 8):
         jobs = [Job(str(client), turn, state=states[client]) for client in range(4)]
         order = (2, 0, 3, 1)
-        together = trainer.train_many(base, jobs)
-        others = trainer.train_many(base, [jobs[i] for i in order])
-        alone = trainer.train_many(base, [jobs[2]], 4)[0]
-        by_itself = trainer.train(base, jobs[2])
+        together = trainer.train_many([(base, job) for job in jobs])
+        others = trainer.train_many([(base, jobs[i]) for i in order])
+        alone = trainer.train(base, jobs[2])
         for part in ("tensors", "extra", "state"):
             for name, array in getattr(together[2], part).items():
                 assert (array == getattr(others[0], part)[name]).all(), name
                 assert (array == getattr(alone, part)[name]).all(), name
-                one = getattr(by_itself, part)[name]
-                np.testing.assert_allclose(array, one, rtol=1e-4, atol=1e-5)
                 if part == "tensors":
                     assert (array != together[1].tensors[name]).any(), name
         states = [one.state for one in together]

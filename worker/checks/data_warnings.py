@@ -2,6 +2,8 @@
 trained on them. For example, a class occurs only in the test examples.
 """
 
+from __future__ import annotations
+
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial

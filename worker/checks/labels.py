@@ -3,6 +3,8 @@
 Keras reports many mistakes in examples late or in unclear words, and some mistakes not at all.
 """
 
+from __future__ import annotations
+
 import math
 import re
 from typing import TYPE_CHECKING, Any

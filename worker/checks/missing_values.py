@@ -5,6 +5,8 @@ such values. An example is refused if its NaN or infinity makes the loss or a gr
 infinite.
 """
 
+from __future__ import annotations
+
 from collections.abc import Callable, Iterator
 from functools import partial
 from typing import TYPE_CHECKING, Any

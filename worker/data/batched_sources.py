@@ -5,6 +5,8 @@ processes. If the examples come in a fixed order, they keep it. Otherwise, this 
 their digests.
 """
 
+from __future__ import annotations
+
 import logging
 import re
 import time

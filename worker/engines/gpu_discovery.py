@@ -101,6 +101,12 @@ def free_bytes() -> int | None:
     return _memory()[0]
 
 
+def room_bytes() -> int:
+    """Like ``free_bytes``, but a GPU that does not tell its free memory counts as a small one."""
+    free = free_bytes()
+    return 2**30 if free is None else free
+
+
 def total_bytes() -> int | None:
     """Like ``free_bytes``, but returns all memory of the GPU."""
     return _memory()[1]

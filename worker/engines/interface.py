@@ -4,6 +4,8 @@ The registry imports the classes of all engines, so these classes import their l
 inside methods.
 """
 
+from __future__ import annotations
+
 import importlib.util
 import os
 import threading

@@ -1,5 +1,7 @@
 """What the engines TensorFlow and JAX share: their models are those of Keras."""
 
+from __future__ import annotations
+
 import re
 from collections.abc import Mapping
 from pathlib import Path

@@ -1,5 +1,7 @@
 """Before a run, warns about parts of a model that the run ignores, or that make messages larger."""
 
+from __future__ import annotations
+
 import math
 from typing import TYPE_CHECKING, Any
 

@@ -1,5 +1,7 @@
 """The names of the model's files in the folder of a run or a site, and what they contain."""
 
+from __future__ import annotations
+
 from pathlib import Path
 from typing import TYPE_CHECKING
 

@@ -1,5 +1,7 @@
 """Keeps an object, such as a trainer, until the plan changes."""
 
+from __future__ import annotations
+
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING

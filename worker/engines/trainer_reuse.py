@@ -7,6 +7,8 @@ the same results as in separate processes. A user's own task, model or algorithm
 setting. So runs with a user's own code build new trainers.
 """
 
+from __future__ import annotations
+
 import threading
 from typing import TYPE_CHECKING, Any, TypeGuard, cast
 
@@ -26,9 +28,6 @@ from fluffle.worker.training.interface import LocalTrainer
 if TYPE_CHECKING:
     from fluffle.worker.training.model_trainer import ModelTrainer
 
-    class Adopting(ModelTrainer, LocalTrainer):
-        """A trainer that can continue with another plan."""
-
 
 class TrainerPool:
     """Lends trainers to the runs of a sweep, one run at a time, so that their compiled code is
@@ -39,8 +38,8 @@ class TrainerPool:
         self._lock = threading.Lock()
         #: These lists have only trainers that another run can use. A trainer holds its compiled
         #: code and the examples, so all other trainers must end with their run.
-        self._idle: list[Adopting] = []
-        self._lent: list[Adopting] = []
+        self._idle: list[ModelTrainer] = []
+        self._lent: list[ModelTrainer] = []
         #: How many trainers were built, and how often a trainer was reused.
         self.built = 0
         self.reused = 0
@@ -99,16 +98,16 @@ def shape_of(plan: Plan) -> Plan:
     )
 
 
-def _can_adopt(trainer: LocalTrainer) -> TypeGuard[Adopting]:
+def _can_adopt(trainer: LocalTrainer) -> TypeGuard[ModelTrainer]:
     """Returns whether this trainer can continue with any other plan."""
     if not getattr(trainer, "adopts_plans", False):
         return False
-    ours = cast("Adopting", trainer)
+    ours = cast("ModelTrainer", trainer)
     is_built_in = ours.plan.training.algorithm in (None, *ALGORITHMS)
     return is_built_in and type(ours.task) in TASKS.values()
 
 
-def _takes(trainer: Adopting, plan: Plan) -> bool:
+def _takes(trainer: ModelTrainer, plan: Plan) -> bool:
     """Returns whether this trainer can take over the plan with ``adopt``."""
     before = trainer.plan
     task = trainer.task

@@ -1,5 +1,7 @@
 """Reads a site's data as a study's columns: one table, or a folder with files."""
 
+from __future__ import annotations
+
 from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING

@@ -1,5 +1,7 @@
 """Gives a task the table whose columns its experiment declares."""
 
+from __future__ import annotations
+
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path

@@ -69,6 +69,11 @@ def open_slot(make_trainer: MakeTrainer, is_elsewhere: bool = False) -> None:
     _this_thread.warnings = _kept_warnings() if is_elsewhere else []
 
 
+def is_elsewhere() -> bool:
+    """Returns whether this slot is outside the run's process."""
+    return bool(_this_thread.is_elsewhere)
+
+
 @cache
 def _kept_warnings() -> list[str]:
     """Returns a list that gets this process's warnings from now on, instead of the screen."""

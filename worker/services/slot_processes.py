@@ -39,13 +39,12 @@ from fluffle.worker.services.process_set_up import processes_with_task
 from fluffle.worker.services.step_file import steps_in, writing_steps
 from fluffle.worker.tasks import registry
 from fluffle.worker.tasks.data_description import describe
-from fluffle.worker.training.interface import ALL, Job, LocalTrainer, Scope, TrainingResult
+from fluffle.worker.training.interface import ALL, Job, LocalTrainer, Scope, Stop, TrainingResult
 from fluffle.worker.training.interrupt import TrainingStopped, poll_for_stop
 from fluffle.worker.training.progress import count_steps
 
 _log = logging.getLogger(__name__)
 
-Stop = Callable[[], bool]
 #: The metrics of a version, and the number of examples.
 _Measured = tuple[dict[str, float], int]
 
@@ -278,7 +277,7 @@ class SlotProcesses:
         self._reports.forget_warnings()
 
 
-class SharedTrainer:
+class SharedTrainer(LocalTrainer):
     """A ``LocalTrainer`` for threads that take turns with the one trainer of this process."""
 
     def __init__(self, plan: Plan, processes: SlotProcesses) -> None:

@@ -23,6 +23,7 @@ from fluffle.schemas import (
     transforms,
 )
 from fluffle.schemas.messages import metric_name, state_name
+from fluffle.schemas.rows import row_of
 from fluffle.schemas.secure_masks import masked_spec
 from fluffle.schemas.tensors import DTYPES, first_non_finite, model_groups, spec, without_received
 from fluffle.schemas.transforms import Draws
@@ -92,6 +93,8 @@ def update_tensors(step: TrainClient, trained: TrainingResult) -> Tensors:
     """Returns the tensors of an update, before the steps in the plan's ``[[update]]``."""
     base = step.base
     local = without_received(trained.tensors)
+    if row_of(local):  # the trainer has made it what the plan asks for
+        return local
     local = step.attack(local, base) if step.attack else local
     return (delta(local, base) if step.model.plan.sends == "delta" else local) | trained.extra
 

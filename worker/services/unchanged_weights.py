@@ -7,6 +7,7 @@ from itertools import chain
 import numpy as np
 
 from fluffle.schemas.messages import RunStamp
+from fluffle.schemas.rows import row_of
 from fluffle.worker.services.turn import TrainClient
 from fluffle.worker.training.interface import TrainingResult
 
@@ -24,7 +25,8 @@ def why_unchanged(step: TrainClient, trained: TrainingResult) -> str | None:
     pairs = ((trained.tensors[name], base[name]) for name in names)
     first = slice(_FIRST_VALUES)
     starts = ((trained.tensors[name].flat[first], base[name].flat[first]) for name in names)
-    if not all(np.array_equal(new, old) for new, old in chain(starts, pairs)):
+    row = row_of(trained.tensors)
+    if row.square if row else not all(np.array_equal(*pair) for pair in chain(starts, pairs)):
         return None
     if trained.extra and not step.model.plan.asks:  # a user's method may send only its extras
         return None

@@ -16,6 +16,8 @@ In this example, each client moves the global mean towards the mean of the clien
 Processes that run such a task do not import TensorFlow.
 """
 
+from __future__ import annotations
+
 from abc import abstractmethod
 from collections.abc import Collection, Mapping
 from inspect import getattr_static

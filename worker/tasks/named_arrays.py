@@ -13,6 +13,7 @@ Version 0 decides which arrays are trainable, and trainers follow it.
 """
 
 import re
+import sys
 from collections.abc import Collection, Mapping
 from functools import lru_cache
 from pathlib import Path
@@ -162,7 +163,23 @@ def copied_arrays(values: Mapping[str, Any], source: str) -> dict[str, NDArray[A
     return {key: _copied(key, value, source) for key, value in values.items()}
 
 
-def _copied(key: object, value: Any, source: str) -> NDArray[Any]:
+def taken_arrays(values: Mapping[str, Any], source: str) -> dict[str, NDArray[Any]]:
+    """As ``copied_arrays``, for a dict that only the caller has. An array to which nothing else
+    refers needs no copy, because no later training can change it.
+    """
+    if not isinstance(values, dict):
+        return copied_arrays(values, source)
+    # One reference is that of the dict, and one that of the call.
+    alone = {key for key in values if sys.getrefcount(values[key]) == 2}
+    return {
+        key: _copied(
+            key, one, source, key in alone and type(one) is np.ndarray and one.flags.owndata
+        )
+        for key, one in values.items()
+    }
+
+
+def _copied(key: object, value: Any, source: str, is_ours: bool = False) -> NDArray[Any]:
     if not isinstance(key, str):
         raise UserError(f"{source}: the name {key!r} is not a text. Use str({key!r}).")
     if isinstance(value, Mapping):
@@ -171,7 +188,8 @@ def _copied(key: object, value: Any, source: str) -> NDArray[Any]:
             f"own, such as '{key}.NAME', or leave it out."
         )
     try:
-        array = np.array(_from_torch(value) if hasattr(value, "detach") else value)
+        value_here = _from_torch(value) if hasattr(value, "detach") else value
+        array = value if is_ours else np.array(value_here)
     except TypeError, ValueError, RuntimeError:  # ragged, sparse, quantised, or without values
         array = np.array(None)
     if (dtype := DTYPES.get(dtype_name(array))) is not None:

@@ -1,5 +1,7 @@
 """Lets a task from a script reach other processes, although pickle fails on some Keras objects."""
 
+from __future__ import annotations
+
 import sys
 import tempfile
 import warnings

@@ -1,5 +1,7 @@
 """A task: a Keras model and the examples of every client."""
 
+from __future__ import annotations
+
 import inspect
 import logging
 from abc import ABC, abstractmethod

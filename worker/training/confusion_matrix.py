@@ -1,5 +1,7 @@
 """Confusion matrix of a classifier, counted on the test examples."""
 
+from __future__ import annotations
+
 from functools import partial
 from itertools import chain
 from typing import TYPE_CHECKING, Any

@@ -8,6 +8,7 @@ from typing import Literal, NamedTuple, Protocol, runtime_checkable
 import numpy as np
 from numpy.typing import NDArray
 
+from fluffle.base.errors import reraise_if_fatal
 from fluffle.schemas import Tensors
 from fluffle.schemas.privacy_accounting import DpSgdNoise
 from fluffle.schemas.submodel import Submodel
@@ -45,6 +46,9 @@ class Job:
     noise: DpSgdNoise | None = None
     #: DP-SGD: the noisy number of patients that the client has already sent in this run.
     noisy_count: int | None = None
+    #: If the update will only be measured and added up in this process: what it must contain. The
+    #: trainer may then return its trainable tensors as such a row on its GPU (``schemas.rows``).
+    row: Literal["delta", "weights"] | None = None
 
     def with_secret_seed(self) -> Job:
         """Returns the job for DP-SGD under the real clock. Whoever knew the seed could remove the
@@ -59,11 +63,17 @@ class Job:
         return RandomStreams(seed, self.client, self.turn, self.version)
 
 
+#: A job with the tensors from which it trains.
+Work = tuple[Tensors, Job]
+#: Returns whether a training is no longer needed.
+Stop = Callable[[], bool]
+
+
 @dataclass(slots=True)
 class TrainingResult:
     """The result of one client's local training."""
 
-    #: The local values, with the names of the base model.
+    #: The local values, with the names of the base model. A row has what ``Job.row`` says.
     tensors: Tensors
     #: The number of the client's examples. With DP-SGD, the noisy number of its patients.
     examples: int
@@ -113,15 +123,36 @@ class InitialWeights(NamedTuple):
 
 
 class LocalTrainer(Protocol):
-    """Trains clients and evaluates the model of one plan. Each thread has its own trainer."""
+    """Trains clients and evaluates the model of one plan. Each thread has its own trainer, unless
+    the engine ``trains_together``. A subclass trains one client after the other by default.
+    """
+
+    @property
+    def lanes(self) -> int:
+        """The largest number of clients that train in one step."""
+        return 1
+
+    def shape(self, job: Job) -> Hashable:
+        """Only jobs with equal shapes can share a step."""
+        return None
+
+    def train_many(
+        self, work: Sequence[Work], stop: Stop | None = None
+    ) -> Sequence[TrainingResult | BaseException]:
+        """As ``train``, for jobs with one shape. Returns a result or an error for each."""
+        results: list[TrainingResult | BaseException] = []
+        for base, job in work:
+            try:
+                results.append(self.train(base, job, stop))
+            except BaseException as error:
+                results.append(reraise_if_fatal(error))
+        return results
 
     def initial(self) -> Tensors:
         """Returns the weights of version 0, which depend only on the plan's seed."""
         ...
 
-    def train(
-        self, base: Tensors, job: Job, stop: Callable[[], bool] | None = None
-    ) -> TrainingResult:
+    def train(self, base: Tensors, job: Job, stop: Stop | None = None) -> TrainingResult:
         """Train on a client's examples, from the tensors in ``base``: the model, and the tensors
         that the strategy sent with the model. The result depends only on ``base``, ``job`` and the
         run's seed.
@@ -147,23 +178,4 @@ class ScoringTrainer(Protocol):
         """Returns the log-odds of each test example, and whether it is positive. Raises: UserError
         with the reason why the task has none.
         """
-        ...
-
-
-class LaneTrainer(LocalTrainer, Protocol):
-    """A trainer that trains several clients in one step."""
-
-    @property
-    def lanes(self) -> int:
-        """The largest number of clients in one step."""
-        ...
-
-    def shape(self, client: str, epochs: int | None, steps: int | None = None) -> Hashable:
-        """Only trainings with equal shapes can share a step."""
-        ...
-
-    def train_many(
-        self, base: Tensors, jobs: Sequence[Job]
-    ) -> Sequence[TrainingResult | BaseException]:
-        """Returns a result or an error for each job."""
         ...

@@ -8,7 +8,7 @@ import logging
 import math
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import cached_property, partial
@@ -20,7 +20,7 @@ from fluffle.schemas import Plan, Tensors, UserError
 from fluffle.schemas.messages import VALIDATION
 from fluffle.schemas.metrics.client_spread import MEASURES, PERSONAL
 from fluffle.schemas.tables.algorithms import ALGORITHMS
-from fluffle.schemas.tensors import Array
+from fluffle.schemas.tensors import Array, Spec
 from fluffle.schemas.weights.extras import checked_extras, extras_in
 from fluffle.schemas.wire.field_types import MAX_METRICS, is_site
 from fluffle.worker.checks.missing_values import check_finite
@@ -35,10 +35,19 @@ from fluffle.worker.tasks.per_client_metrics import (
 )
 from fluffle.worker.tasks.registry import load_task
 from fluffle.worker.tasks.task import Task, examples_of
-from fluffle.worker.training.algorithms.base import After, Given, OfBatch, Turn, TurnOf, check_names
+from fluffle.worker.training.algorithms.base import (
+    After,
+    Algorithm,
+    Given,
+    OfBatch,
+    Turn,
+    TurnOf,
+    check_names,
+)
 from fluffle.worker.training.algorithms.registry import algorithm_of, algorithms_code, own_model
-from fluffle.worker.training.interface import ALL, Job, Scope, TrainingResult
+from fluffle.worker.training.interface import ALL, Job, LocalTrainer, Scope, TrainingResult
 from fluffle.worker.training.phases import Stage, stages_of
+from fluffle.worker.training.rows import RowDevice, RowMaker
 from fluffle.worker.training.seeds import Purpose
 from fluffle.worker.training.weight_selection import WeightSelection
 from fluffle.worker.type_aliases import Variable
@@ -49,7 +58,7 @@ _log = logging.getLogger(__name__)
 EVALUATION_BATCH = 250
 
 
-class ModelTrainer(ABC):
+class ModelTrainer(LocalTrainer, ABC):
     """The parts of a trainer that all engines share. A trainer trains and evaluates the model of
     one plan.
     """
@@ -62,6 +71,10 @@ class ModelTrainer(ABC):
     _travel: WeightSelection | None = None
     #: The only batch size that the model accepts, or None if the model accepts any batch size.
     _whole: int | None = None
+    #: The dtype and shape of each weight of the whole model.
+    _spec: Spec
+    #: The GPU on which updates can stay, or None.
+    _row_device: RowDevice | None = None
 
     def __init__(self, plan: Plan) -> None:
         """Raises: UserError if the plan's task or algorithm cannot be loaded."""
@@ -199,6 +212,20 @@ class ModelTrainer(ABC):
     def _outward(self, whole: Tensors) -> Tensors:
         """Returns the part of a whole model that is sent."""
         return whole if self._travel is None else self._travel.outward(whole)
+
+    def _row_maker(self, jobs: Sequence[Job], purpose: Purpose) -> RowMaker | None:
+        """Returns None unless the results of these trainings may stay on the GPU."""
+        is_wanted = purpose == "order" and {job.row for job in jobs} in ({"delta"}, {"weights"})
+        rows = self._rows if is_wanted else None
+        return rows if rows and rows.has_room(len(jobs)) else None
+
+    @cached_property
+    def _rows(self) -> RowMaker | None:
+        reads_weights = type(self._algorithm).after is not Algorithm.after or not self._shares
+        if self._row_device is None or reads_weights:
+            return None
+        wire = {name: name for name in self._spec} if self._travel is None else self._travel.sent
+        return RowMaker.of(self._row_device, self._spec, wire)
 
     @cached_property
     def _stages(self) -> list[Stage]:

@@ -56,14 +56,15 @@ class WeightSelection:
         self._wire = {name: (wire or {}).get(name, name) for name in first}
         for name in (name for name, group in groups.items() if group == "receive"):
             self._wire[name] = RECEIVED + self._wire[name].partition("/")[2]
-        self._sent = {
+        #: The name in messages of each weight that is sent.
+        self.sent = {
             name: self._wire[name] for name in first if groups.get(name) not in ("keep", "freeze")
         }
         self._kept = [name for name, group in groups.items() if group == "keep"]
         self._frozen = [name for name, group in groups.items() if group == "freeze"]
         #: The group of each weight, in the order of the whole model.
         self.groups = [*groups.values()]
-        if not any(name.startswith("trainable/") for name in self._sent):
+        if not any(name.startswith("trainable/") for name in self.sent):
             raise UserError("[weights]: clients would send no trainable weight")
         self._compared = [name for name in self._frozen if name not in unused]
         #: The hash of the task's frozen weights, and that of the last version.
@@ -93,13 +94,13 @@ class WeightSelection:
 
     def initial(self) -> Tensors:
         """Returns those weights of version 0 that are sent."""
-        sent = {wire: self._first[name] for name, wire in self._sent.items()}
+        sent = {wire: self._first[name] for name, wire in self.sent.items()}
         return sent if self._own_hash is None else sent | {FROZEN: self._own_hash}
 
     def beginning_with(self, given: Tensors) -> Tensors:
         """Returns version 0, if these weights replace those of the task's model."""
         whole = self._first | given
-        version = {wire: whole[name] for name, wire in self._sent.items()}
+        version = {wire: whole[name] for name, wire in self.sent.items()}
         for name, wire in self._given.items():
             if name in given and not np.array_equal(given[name], self._first[name]):
                 version[wire] = given[name]
@@ -107,7 +108,7 @@ class WeightSelection:
 
     def outward(self, tensors: Tensors) -> Tensors:
         """Returns only those weights of a model that are sent, with their names in messages."""
-        sent = {wire: tensors[name] for name, wire in self._sent.items()} | self._carried
+        sent = {wire: tensors[name] for name, wire in self.sent.items()} | self._carried
         return sent if self._hash is None else {**sent, FROZEN: self._hash}
 
     def inward(self, base: Tensors, state: Tensors | None = None) -> Tensors:
@@ -133,7 +134,7 @@ class WeightSelection:
         self._carried = carried
         whole = {}
         for name, wire in self._wire.items():
-            if name in self._sent:
+            if name in self.sent:
                 whole[name] = base[wire]
             else:
                 whole[name] = (state or {}).get(

@@ -5,6 +5,7 @@ from dataclasses import dataclass
 from itertools import pairwise
 
 from fluffle.aggregator.ledger.reader import LedgerReader
+from fluffle.aggregator.ledger.strategy_cache import HAS_CACHE
 from fluffle.aggregator.strategies.effective_weights import CountedUpdate, weights_of
 from fluffle.aggregator.strategies.extras import is_built_in
 from fluffle.aggregator.strategies.wrappers.secure_aggregation import whole_share
@@ -70,7 +71,7 @@ def imbalance_of(ledger: LedgerReader) -> Imbalance | None:
     examples = _shares(sizes)
     if len(examples) < 2 or len(updates) < ENOUGH_UPDATES * len(examples):
         return None
-    remembers = bool(ledger.cache_files())
+    remembers = HAS_CACHE in ledger.meta or bool(ledger.cache_files())
     weights = _shares(weights_of(updates, experiment, remembers))
     gaps = {c: weights[c] - examples[c] for c in examples if _are_far(weights[c], examples[c])}
     totals: defaultdict[bool, float] = defaultdict(float)

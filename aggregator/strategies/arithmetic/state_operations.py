@@ -15,12 +15,15 @@ from fluffle.aggregator.strategies.arithmetic.summation import (
     Sum,
     add_all_scaled,
     add_scaled,
+    add_to_each,
     blocks,
     cast_like,
     writable,
 )
+from fluffle.aggregator.strategies.arithmetic.threads import map_in_threads
 from fluffle.aggregator.strategies.base import State, Strategy, model_of
 from fluffle.schemas import Tensors, UserError
+from fluffle.schemas.rows import sum_on_device
 from fluffle.schemas.tensors import FROZEN, GIVEN, RECEIVED, Array, is_float, without_received
 from fluffle.schemas.wire.field_types import is_site
 
@@ -125,16 +128,17 @@ def add_all_to_buffer(state: State, rows: Sequence[tuple[float, float, Tensors]]
     its weight, a second weight for tensors that are not trained, and its tensors. One call for
     several updates is faster than several calls.
     """
-    exact = []
-    for key in [key[len(_MODEL) :] for key in state if key.startswith(_MODEL)]:
-        if key.startswith(RECEIVED):
-            continue
-        if not is_non_trainable(key):
-            add_rows(state, _SUM + key, [(weight, tensors[key]) for weight, _, tensors in rows])
-        elif is_exact(key, state[_MODEL + key]):
-            exact.append(key)
-        else:
-            add_rows(state, _SUM + key, [(weight, tensors[key]) for _, weight, tensors in rows])
+    model = without_received(model_of(state))
+    exact = [key for key, array in model.items() if is_exact(key, array)]
+    summed = sum_on_device([(weight, tensors) for weight, _, tensors in rows], sums_of(state))
+    sums = []
+    for key in model:
+        if key in summed:
+            state[_SUM + key] = summed[key]
+        elif key not in exact:
+            terms = [(v if is_non_trainable(key) else w, tensors[key]) for w, v, tensors in rows]
+            sums.append((_open_sum(state, _SUM + key, terms[0][1]), terms))
+    add_to_each(sums)
     for _, weight, tensors in rows:
         if exact:
             _take_exact(state, weight, {key: tensors[key] for key in exact})
@@ -160,10 +164,13 @@ def add_rows(state: State, name: str, rows: Sequence[tuple[float, Array]]) -> No
     """Add arrays, each multiplied by its weight, to the buffer's sum with this name, in place. The
     first array defines the sum's shape.
     """
+    add_all_scaled(_open_sum(state, name, rows[0][1]), rows)
+
+
+def _open_sum(state: State, name: str, like: Array) -> Sum:
     stored = state.get(name)
-    total = np.zeros(rows[0][1].shape) if stored is None else writable(stored)
-    add_all_scaled(total, rows)
-    state[name] = total
+    total = state[name] = np.zeros(like.shape) if stored is None else writable(stored)
+    return total
 
 
 def mix_into_buffer(state: State, alpha: float, tensors: Tensors) -> State:
@@ -293,6 +300,7 @@ def server_step(
     value: Callable[[str, slice], Sum] | None = None,
     block: int | None = None,
     exact: Callable[[str], Array] | None = None,
+    terms: int = 0,
 ) -> State:
     """Returns the next state after one step of the server optimizer, with an empty buffer.
 
@@ -301,8 +309,29 @@ def server_step(
     default: the updates' mean. Without ``delta``, clients have sent weights, and ``value`` is for
     all tensors. ``exact(key)`` returns the new values of an integer or boolean tensor. The step
     works in slices of ``block`` numbers, so that temporary arrays stay in the cache.
+
+    terms: of how many arrays a slice is made, if several threads may compute slices at once.
     """
     following: State = {k: a for k, a in state.items() if k.startswith("server/")}
+    slices: list[tuple[str, slice]] = []
+
+    def slots_of(key: str) -> dict[str, str]:
+        return {} if is_non_trainable(key) else {s: f"server/{s}/{key}" for s in optimizer.start()}
+
+    def step(place: tuple[str, slice]) -> None:
+        key, part = place
+        w = state[_MODEL + key].reshape(-1)[part].astype(np.float64)
+        if delta is None or is_non_trainable(key):
+            w = value(key, part) if value else mean_of(state, w, sum_of(state, key, part))
+        else:
+            names = slots_of(key)
+            kept = {s: state[n].reshape(-1)[part].astype(np.float64) for s, n in names.items()}
+            w, keep = optimizer.apply(w, delta(key, part), kept)
+            for slot, array in keep.items():
+                following[names[slot]].reshape(-1)[part] = array
+        new = following[_MODEL + key].reshape(-1)[part]
+        new[:] = cast_like(w, new)
+
     for key, model in model_of(state).items():
         if key.startswith(RECEIVED):
             following[f"model/{key}"] = model
@@ -312,20 +341,11 @@ def server_step(
             taken = state.get(_EXACT + key, model) if exact is None else exact(key).copy()
             following[f"model/{key}"] = taken
             continue
-        names = {} if is_non_trainable(key) else {s: f"server/{s}/{key}" for s in optimizer.start()}
-        made = {name: np.empty(state[name].shape, state[name].dtype) for name in names.values()}
-        made[f"model/{key}"] = new = np.empty(model.shape, model.dtype)
-        for part in blocks(model.size) if block is None else blocks(model.size, block):
-            w = model.reshape(-1)[part].astype(np.float64)
-            if delta is None or is_non_trainable(key):
-                w = value(key, part) if value else mean_of(state, w, sum_of(state, key, part))
-            else:
-                kept = {s: state[n].reshape(-1)[part].astype(np.float64) for s, n in names.items()}
-                w, keep = optimizer.apply(w, delta(key, part), kept)
-                for slot, array in keep.items():
-                    made[names[slot]].reshape(-1)[part] = array
-            new.reshape(-1)[part] = cast_like(w, new.reshape(-1)[part])
-        following |= made
+        for name in (*slots_of(key).values(), _MODEL + key):
+            following[name] = np.empty(state[name].shape, state[name].dtype)
+        parts = blocks(model.size) if block is None else blocks(model.size, block)
+        slices += [(key, part) for part in parts]
+    map_in_threads(step, slices, terms * sum(part.stop - part.start for _, part in slices))
     return following
 
 

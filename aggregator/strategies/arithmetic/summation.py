@@ -12,6 +12,7 @@ from typing import Any, cast
 import numpy as np
 from numpy.typing import NDArray
 
+from fluffle.aggregator.strategies.arithmetic.threads import map_in_threads
 from fluffle.schemas.tensors import Array, is_float
 
 Sum = NDArray[np.float64]
@@ -22,7 +23,7 @@ _BLOCK = 2**15
 #: The number of values in a block when an update is added: 2 MiB of float64. The speed of the
 #: memory limits this operation, and memory is faster with long blocks. With blocks of cache size,
 #: the operation takes 1.4 times as long.
-_FOLDED = 2**18
+LONG_BLOCK = 2**18
 
 
 def blocks(size: int, length: int = _BLOCK) -> Iterator[slice]:
@@ -42,18 +43,28 @@ def add_all_scaled(total: Sum, rows: Sequence[tuple[float, Array]]) -> None:
     """Add several arrays, each multiplied by its weight, in this order. The result is the same as
     with one call of ``add_scaled`` for each array, because the arrays are added in the same order.
     """
-    assert total.flags.c_contiguous  # otherwise, reshape makes a copy, and the sum is lost
-    flat = total.reshape(-1)
-    sources: list[tuple[float, NDArray[Any]]] = [(w, values.reshape(-1)) for w, values in rows]
-    scratch = np.empty(min(_FOLDED, flat.size))
-    for part in blocks(flat.size, _FOLDED):
-        product = scratch[: part.stop - part.start]
-        sums = flat[part]
-        for weight, source in sources:
-            np.copyto(product, source[part])  # faster than a product with a conversion
-            if weight != 1:
-                product *= weight
-            sums += product
+    add_to_each([(total, rows)])
+
+
+def add_to_each(sums: Sequence[tuple[Sum, Sequence[tuple[float, Array]]]]) -> None:
+    """As ``add_all_scaled`` for each of these totals with its rows."""
+    work = []
+    for total, rows in sums:
+        assert total.flags.c_contiguous  # otherwise, reshape makes a copy, and the sum is lost
+        flat = [(weight, values.reshape(-1)) for weight, values in rows]
+        work += [(total.reshape(-1), flat, part) for part in blocks(total.size, LONG_BLOCK)]
+    values = sum(total.size * len(rows) for total, rows in sums)
+    map_in_threads(lambda block: _add_block(*block), work, values)
+
+
+def _add_block(total: Sum, rows: Sequence[tuple[float, Array]], part: slice) -> None:
+    sums = total[part]
+    product = np.empty_like(sums)
+    for weight, source in rows:
+        np.copyto(product, source[part])  # faster than a product with a conversion
+        if weight != 1:
+            product *= weight
+        sums += product
 
 
 def squared_norm(values: Array, base: Array | None = None) -> float:
@@ -65,11 +76,13 @@ def squared_norm(values: Array, base: Array | None = None) -> float:
     flat: NDArray[Any] = values.reshape(-1)
     other: NDArray[Any] | None = None if base is None else base.reshape(-1)
     total = 0.0
-    for start in range(0, flat.size, _BLOCK):
-        block = flat[start : start + _BLOCK].astype(np.float64)
+    for part in blocks(flat.size, LONG_BLOCK):
+        squares = flat[part].astype(np.float64)
         if other is not None:
-            block -= other[start : start + _BLOCK]
-        total += float(np.add.reduce(np.multiply(block, block, out=block)))
+            squares -= other[part]
+        squares *= squares
+        for block in blocks(squares.size):  # a stored run replays only with these roundings
+            total += float(np.add.reduce(squares[block]))
     return total
 
 

@@ -6,7 +6,6 @@ A strategy's state is stored with every version, so it has no room for whole ear
 import math
 from collections.abc import Iterable
 from dataclasses import dataclass
-from functools import lru_cache
 
 import numpy as np
 from numpy.typing import NDArray
@@ -15,12 +14,8 @@ from fluffle.aggregator.strategies.arithmetic.state_operations import is_non_tra
 from fluffle.aggregator.strategies.arithmetic.summation import Sum
 from fluffle.aggregator.strategies.base import State
 from fluffle.schemas import Tensors
+from fluffle.schemas.rows import row_of, watched
 
-#: The sample has about this many values, but at least ``_MIN_VALUES`` of each tensor.
-WATCHED_VALUES = 1024
-_MIN_VALUES = 4
-#: A prime. Its multiples reach all rows and columns of a tensor, whatever the tensor's shape is.
-_STRIDE = 2_147_483_647
 #: The cosine between two laps at which a gain stays the same.
 STRAIGHT = 0.3
 
@@ -118,13 +113,12 @@ def sample(tensors: Tensors, names: Iterable[str]) -> Sum:
     """Returns the watched values of a model or a delta. Each tensor counts in proportion to its
     size. names: those of the model's tensors.
     """
-    trained = sorted(name for name in names if not is_non_trainable(name) and tensors[name].size)
-    most = max(_MIN_VALUES, WATCHED_VALUES // max(1, len(trained)))
+    if row := row_of(tensors):
+        return row.sample
+    sizes = {name: tensors[name].size for name in names if not is_non_trainable(name)}
     parts = [np.zeros(0)]
-    for name in trained:
-        tensor = tensors[name]
-        places = _places(tensor.size, most)
-        parts.append(tensor.take(places).astype(np.float64) * math.sqrt(tensor.size / places.size))
+    for name, places, factor in watched(sizes):
+        parts.append(tensors[name].take(places).astype(np.float64) * factor)
     return np.concatenate(parts)
 
 
@@ -134,11 +128,6 @@ def dot(first: Sum, second: Sum) -> float:
     """
     with np.errstate(over="ignore", invalid="ignore"):
         return float(np.cumsum(first * second)[-1]) if first.size else 0.0
-
-
-@lru_cache(maxsize=1024)
-def _places(size: int, most: int) -> NDArray[np.int64]:
-    return np.arange(min(size, most), dtype=np.int64) * _STRIDE % size
 
 
 def _spacing(age: int) -> int:

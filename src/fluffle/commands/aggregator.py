@@ -1,5 +1,7 @@
 """``fluffle aggregator``: leads a run in its own process."""
 
+from __future__ import annotations
+
 import logging
 import os
 from dataclasses import replace

@@ -1,5 +1,7 @@
 """``fluffle broker``: creates RabbitMQ users with minimal rights for each role and site."""
 
+from __future__ import annotations
+
 import json
 import os
 import re

@@ -1,5 +1,7 @@
 """``fluffle data``: lists, fetches and shows data sets."""
 
+from __future__ import annotations
+
 import os
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any

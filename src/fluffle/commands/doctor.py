@@ -1,5 +1,7 @@
 """``fluffle doctor``: shows what this machine has and lacks."""
 
+from __future__ import annotations
+
 import json
 from dataclasses import asdict
 from pathlib import Path

@@ -1,5 +1,7 @@
 """``fluffle rollback``: starts again from an older version of a run."""
 
+from __future__ import annotations
+
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 

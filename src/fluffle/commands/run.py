@@ -1,5 +1,7 @@
 """``fluffle run``: runs a whole experiment in one command."""
 
+from __future__ import annotations
+
 import logging
 import os
 import re

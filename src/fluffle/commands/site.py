@@ -1,5 +1,7 @@
 """``fluffle site``: sets up a site from an invitation, and runs it under its own policy."""
 
+from __future__ import annotations
+
 import logging
 from collections.abc import Callable
 from dataclasses import replace

@@ -1,5 +1,7 @@
 """The commands of ``fluffle site`` with which a site's people decide about studies."""
 
+from __future__ import annotations
+
 import shlex
 import signal
 import sys

@@ -1,5 +1,7 @@
 """``fluffle statistics``: asks the sites what their data are like, before a run."""
 
+from __future__ import annotations
+
 import os
 from dataclasses import asdict
 from typing import TYPE_CHECKING, Annotated, Any

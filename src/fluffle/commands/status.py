@@ -1,5 +1,7 @@
 """``fluffle status``: shows a run's status and sites, from its folder, its broker, or both."""
 
+from __future__ import annotations
+
 import os
 import shutil
 import time

@@ -1,5 +1,7 @@
 """``fluffle study table``: the chosen model at each site, as a table and figures for a paper."""
 
+from __future__ import annotations
+
 import logging
 import re
 from collections.abc import Sequence

@@ -1,5 +1,7 @@
 """``fluffle sweep``: runs every combination of some settings, with several seeds."""
 
+from __future__ import annotations
+
 import logging
 import os
 import re

@@ -1,5 +1,7 @@
 """``fluffle worker``: trains clients, or acts as one site."""
 
+from __future__ import annotations
+
 import logging
 import math
 import os

@@ -5,6 +5,8 @@ continue, and agree with ``fluffle verify`` and the summary. The coordinator pro
 state. A worker stores nothing, so its counters start at 0. docs/monitoring.md lists every name.
 """
 
+from __future__ import annotations
+
 import shutil
 import threading
 import time

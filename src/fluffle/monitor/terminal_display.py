@@ -1,5 +1,7 @@
 """The display of a run: a live block on a terminal, otherwise a line every few seconds."""
 
+from __future__ import annotations
+
 import logging
 import os
 import sys

@@ -1,5 +1,7 @@
 """Figures and reports of runs. Matplotlib and Jinja2 are loaded on first use."""
 
+from __future__ import annotations
+
 import logging
 from collections.abc import Sequence
 from pathlib import Path

@@ -1,5 +1,7 @@
 """The report: a self-contained HTML page, and its figures as files."""
 
+from __future__ import annotations
+
 import logging
 import math
 from collections.abc import Sequence

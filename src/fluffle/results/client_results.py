@@ -10,6 +10,8 @@ a finished run lacks these results, repeat its call or command with the same run
 trains nothing.
 """
 
+from __future__ import annotations
+
 import json
 import logging
 from collections.abc import Mapping, Sequence

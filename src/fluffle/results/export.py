@@ -4,6 +4,8 @@ To export metrics, or weights as NumPy arrays, only the run folder is needed. To
 its framework is needed, too.
 """
 
+from __future__ import annotations
+
 import json
 import logging
 import shutil

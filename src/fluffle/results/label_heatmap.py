@@ -1,5 +1,7 @@
 """A heat map of each client's labels: text for a terminal, a picture for a paper."""
 
+from __future__ import annotations
+
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path

@@ -8,6 +8,8 @@ A model that the user passes comes first. A PyTorch model comes from the task, o
 3. ``model.keras`` or ``shared.keras``, which a run saves at its end.
 """
 
+from __future__ import annotations
+
 import logging
 import sys
 from collections.abc import Callable, Iterator

@@ -4,6 +4,8 @@
 ``model.encoding.json`` has the encoding of a table.
 """
 
+from __future__ import annotations
+
 import json
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager

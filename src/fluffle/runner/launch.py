@@ -4,6 +4,8 @@ If an experiment cannot run, a UserError is raised here, before a folder is crea
 trains.
 """
 
+from __future__ import annotations
+
 import logging
 import os
 from collections.abc import Iterator, Mapping, Sequence

@@ -1,5 +1,7 @@
 """Says where clients train during a run: on which broker, and in how many processes and threads."""
 
+from __future__ import annotations
+
 import logging
 import time
 from collections.abc import Mapping

@@ -1,5 +1,7 @@
 """``fluffle run``: an aggregator, workers and an evaluator with one broker, until the run ends."""
 
+from __future__ import annotations
+
 import logging
 import os
 import shutil

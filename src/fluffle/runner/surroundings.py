@@ -1,5 +1,7 @@
 """Watches the values that the user's classes read, from the launch of a run to its end."""
 
+from __future__ import annotations
+
 from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING

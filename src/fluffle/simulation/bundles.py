@@ -3,8 +3,8 @@ step.
 
 Virtual events decide which trainings share a step. The real clock has no effect on this. Trainings
 are collected until the event loop waits for the result of a collected training. At this moment, all
-collected trainings become bundles, in the order in which they are due. All trainings of a bundle
-have the same plan, base and shape. A bundle has at most as many trainings as the engine has lanes::
+collected trainings become bundles (``fluffle.worker.training.bundles``). With one lane, a training
+has nobody to wait for, and becomes a bundle at once::
 
     submit ─> collected ─(the loop waits for any of them)─> bundled: a job of the pool ─> waited for
 """
@@ -15,6 +15,7 @@ from typing import Any
 
 from fluffle.simulation.job_pool import Pool, PoolJob
 from fluffle.worker.services.job_slot import Trainers
+from fluffle.worker.training.bundles import bundled
 
 #: A function that makes a job from the data of all members. The job returns a result or an error
 #: for each member.
@@ -26,9 +27,11 @@ class BundledTraining:
     """A training that may run together with other trainings in one step."""
 
     due: float
-    key: Hashable
+    shape: Hashable
     what: Any
+    #: How long it takes, compared with others.
     length: float
+    in_round: bool
     bundle: Bundle | None = None
     place: int = 0
 
@@ -50,18 +53,20 @@ class Bundle:
 class Bundles:
     """Groups trainings that can run together, and submits each group to the pool."""
 
-    def __init__(self, pool: Pool, job_of: JobOf, lanes: int) -> None:
+    def __init__(self, pool: Pool, job_of: JobOf, lanes: Callable[[], int]) -> None:
         self._pool = pool
         self._job_of = job_of
         self._lanes = lanes
         self._gathered: list[BundledTraining] = []
 
-    def submit(self, due: float, key: Hashable, what: Any, length: float = 0.0) -> BundledTraining:
-        """Submit a training whose result is due at this virtual time. Trainings with equal keys
-        can run together. ``length``: as for ``Pool.submit``.
-        """
-        member = BundledTraining(due, key, what, length)
+    def submit(
+        self, due: float, shape: Hashable, what: Any, length: float = 0.0, in_round: bool = False
+    ) -> BundledTraining:
+        """Submit a training whose result is due at this virtual time."""
+        member = BundledTraining(due, shape, what, length, in_round)
         self._gathered.append(member)
+        if self._lanes() == 1:
+            self._bundle()
         return member
 
     def begin_if_due(self, time: float) -> None:
@@ -77,9 +82,10 @@ class Bundles:
         """Begin collected trainings that were in one bundle of this size before a stop. Repetitions
         take the places of the trainings that had ended, so the engine runs the same program.
         """
-        for member in members:
-            self._gathered.remove(member)
-        self._hand_over(sorted(members, key=lambda one: one.due), size)
+        if waiting := [member for member in members if member.bundle is None]:
+            for member in waiting:
+                self._gathered.remove(member)
+            self._hand_over(waiting, size)
 
     def is_done(self, member: BundledTraining) -> bool:
         """Returns whether the training has ended. If it has not begun, it begins now."""
@@ -119,19 +125,17 @@ class Bundles:
         return member.bundle
 
     def _bundle(self) -> None:
-        by_key: dict[Hashable, list[BundledTraining]] = {}
-        for member in sorted(self._gathered, key=lambda one: one.due):
-            by_key.setdefault(member.key, []).append(member)
-        self._gathered.clear()
-        for members in by_key.values():
-            for start in range(0, len(members), self._lanes):
-                self._hand_over(members[start : start + self._lanes])
+        gathered, self._gathered = sorted(self._gathered, key=lambda one: one.due), []
+        for members in bundled(gathered, self._lanes()):
+            self._hand_over(members)
 
     def _hand_over(self, members: list[BundledTraining], size: int = 0) -> None:
         whats = [member.what for member in members]
         whats += whats[:1] * (size - len(whats))
-        length = sum(member.length for member in members)
-        job = self._pool.submit(members[0].due, lambda: self._job_of(whats), length)
+        due = min(member.due for member in members)
+        # A round ends with its last training, so long trainings must not begin last.
+        length = sum(member.length for member in members if member.in_round)
+        job = self._pool.submit(due, lambda: self._job_of(whats), length, shares=len(whats) == 1)
         bundle = Bundle(job, len(members), len(whats))
         for place, member in enumerate(members):
             member.bundle = bundle

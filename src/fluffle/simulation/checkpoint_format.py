@@ -22,6 +22,7 @@ from pydantic import BaseModel
 from fluffle.aggregator.mapped_tensors import is_mapped, release_pages, spill_to_disk
 from fluffle.base.checkpoint_fields import Saved, saved_fields
 from fluffle.base.errors import UserError, describe
+from fluffle.schemas.rows import RowArray
 from fluffle.schemas.tensors import DTYPES, Array, Tensors, dtype_name, raw_bytes
 
 _VALUES = "values.json"
@@ -108,6 +109,8 @@ class _Writer:
             return value
         if id(value) in self._names:
             return ["named", self._names[id(value)]]
+        if kind is RowArray:
+            return self.encoded(np.asarray(value))
         if kind in self._records or isinstance(value, np.ndarray):
             return ["shared", self._number(value)]
         if kind in (list, tuple, set):

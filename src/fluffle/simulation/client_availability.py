@@ -1,5 +1,7 @@
 """Tells the coordinator when simulated clients can begin a turn."""
 
+from __future__ import annotations
+
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 

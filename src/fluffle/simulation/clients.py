@@ -15,6 +15,8 @@ A checkpoint cannot store a turn's generator. It stores the replies that the gen
 With the same replies, a new generator reaches the same action.
 """
 
+from __future__ import annotations
+
 from collections.abc import Callable, Sequence
 from functools import lru_cache, partial
 from hashlib import blake2b
@@ -192,7 +194,8 @@ class Clients:
 
     def regroup(self, turns: Sequence[InFlight], size: int) -> None:
         """Let resumed turns train together as they did before. See ``bundles_of``."""
-        self.trainings.regroup([turn.running.training for turn in turns if turn.running], size)
+        members = [turn.running.training.member for turn in turns if turn.running]
+        self.trainings.bundles.regroup(members, size)
 
     def _actions_of(self, turn: InFlight) -> Actions:
         return turn_actions(

@@ -81,7 +81,7 @@ class Evaluations:
         return evaluation_of(due.model, WORKER, *self._trainings.pool.wait(due.job))
 
     def _send(self, due: DueEvaluation) -> None:
-        self._trainings.begin_if_due(min(self._events.next_at, self._next_timer()))
+        self._trainings.bundles.begin_if_due(min(self._events.next_at, self._next_timer()))
         evaluation = due.result or self._wait(due)
         self._cadence.measured(evaluation)
         version = {"version": due.model.version}

@@ -62,7 +62,9 @@ def bundles_of(subjects: Iterable[object]) -> list[tuple[int, list[InFlight]]]:
     """
     groups: dict[Bundle, list[InFlight]] = {}
     for turn in subjects:
-        if isinstance(turn, InFlight) and turn.running and (bundle := turn.running.training.bundle):
+        running = turn.running if isinstance(turn, InFlight) else None
+        if running and (bundle := running.training.member.bundle):
+            assert isinstance(turn, InFlight)
             groups.setdefault(bundle, []).append(turn)
     return [(bundle.size, turns) for bundle, turns in groups.items()]
 

@@ -7,9 +7,9 @@ A slot may be another process, so all that a ``TrainClient`` step contains must 
 import threading
 from collections.abc import Sequence
 from contextlib import nullcontext
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
-from typing import Any, cast
+from typing import Any
 
 import numpy as np
 
@@ -18,10 +18,9 @@ from fluffle.base.errors import reraise_if_fatal
 from fluffle.base.sizes import MIB
 from fluffle.schemas import ClientUpdate, GlobalModel, Tensors
 from fluffle.worker.devices import DeviceOutcome
-from fluffle.worker.engines.registry import engine_of
 from fluffle.worker.services.client_state_store import ClientStates
 from fluffle.worker.services.evaluations import evaluate_version
-from fluffle.worker.services.job_slot import Trainers
+from fluffle.worker.services.job_slot import Trainers, is_elsewhere
 from fluffle.worker.services.simulated_devices import download_bytes
 from fluffle.worker.services.submodel_training import train_turn
 from fluffle.worker.services.turn import InitialiseModel, TrainClient
@@ -32,7 +31,7 @@ from fluffle.worker.services.turn_answers import (
     update_tensors,
 )
 from fluffle.worker.services.unchanged_weights import why_unchanged
-from fluffle.worker.training.interface import LaneTrainer, LocalTrainer, TrainingResult
+from fluffle.worker.training.interface import Job, LocalTrainer, TrainingResult
 
 WORKER = "virtual"
 #: Below this number of bytes, the arithmetic with a model takes less time than waiting for the
@@ -108,7 +107,7 @@ class SimulatedTraining:
 
 @dataclass(frozen=True, slots=True)
 class TrainingJob:
-    """Trains one client, or several from the same base in one step. The job does all that concerns
+    """Trains one client, or several in one step. The job does all that concerns
     a single update, so that little is left for the run's own thread.
     """
 
@@ -117,6 +116,8 @@ class TrainingJob:
     states: Sequence[Tensors | None]
     #: Whether the aggregator compares the lengths of updates.
     measures: bool
+    #: Whether the aggregator can use updates that stay on the GPU of its own process.
+    takes_rows: bool
 
     def __call__(self, trainers: Trainers) -> list[TrainingOutcome | BaseException]:
         """Returns a result or an error for each training."""
@@ -127,8 +128,9 @@ class TrainingJob:
         outcomes: list[Any] = list(results)
         is_quick = payload_bytes(model.tensors) < _SMALL_MODEL and not (plan.update or plan.secure)
         with _MAKING if is_quick and len(fine) > 1 else nullcontext():
-            for (i, trained), checked in zip(fine.items(), self._checked(fine), strict=True):
+            for i, trained in fine.items():
                 try:
+                    checked = self._checked(self.trainings[i].step, trained)
                     outcomes[i] = self.trainings[i].made(trained, self.states[i], checked)
                 except BaseException as error:
                     outcomes[i] = reraise_if_fatal(error)
@@ -138,27 +140,32 @@ class TrainingJob:
         first = self.trainings[0].step
         if first.assignment.packed_submodel:  # such a training shares its step with no other
             return [train_turn(trainer, first, self.states[0])]
-        jobs = [one.step.job(state) for one, state in zip(self.trainings, self.states, strict=True)]
-        if engine_of(first.model.plan.training).trains_together:
-            return cast("LaneTrainer", trainer).train_many(first.base, jobs)
-        return [trainer.train(first.base, job) for job in jobs]
+        pairs = zip(self.trainings, self.states, strict=True)
+        work = [(one.step.base, self._job(one.step, state)) for one, state in pairs]
+        return trainer.train_many(work)
 
-    def _checked(self, results: dict[int, TrainingResult]) -> Sequence[TensorsWithNorms | None]:
-        """Measure the updates. A finite length also proves that all values are finite, so nobody
+    def _job(self, step: TrainClient, state: Tensors | None) -> Job:
+        job = step.job(state)
+        is_plain = self._is_plain(step) and not step.attack and step.base is step.model.tensors
+        may_stay = self.takes_rows and is_plain and not is_elsewhere()
+        return replace(job, row=step.model.plan.sends) if may_stay else job
+
+    def _is_plain(self, step: TrainClient) -> bool:
+        """Returns whether the aggregator measures the update as the training has left it."""
+        plan = step.model.plan
+        return self.measures and not (plan.update or plan.secure or step.assignment.packed_submodel)
+
+    def _checked(self, step: TrainClient, trained: TrainingResult) -> TensorsWithNorms | None:
+        """Measure an update. A finite length also proves that all values are finite, so nobody
         reads the values for this again.
 
-        Returns the tensors of each update, or None if they are not known to be finite.
+        Returns its tensors, or None if they are not known to be finite.
         """
-        step = self.trainings[0].step
-        model = step.model
-        is_plain = not (model.plan.update or model.plan.secure or step.assignment.packed_submodel)
-        if not (self.measures and is_plain):
-            return [None] * len(results)
+        if not self._is_plain(step):
+            return None
         with np.errstate(all="ignore"):  # ``make_update`` reports values that are not finite
-            updates = [
-                update_tensors(self.trainings[i].step, trained) for i, trained in results.items()
-            ]
-        return [measured(tensors, model.tensors, model.plan.sends) for tensors in updates]
+            tensors = update_tensors(step, trained)
+        return measured(tensors, step.model.tensors, step.model.plan.sends)
 
 
 @dataclass(frozen=True, slots=True)

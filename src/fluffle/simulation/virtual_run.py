@@ -12,6 +12,8 @@ Between any two events, the run can save a checkpoint. A training is a function 
 checkpoint has only the inputs of the trainings in flight.
 """
 
+from __future__ import annotations
+
 import logging
 import threading
 import time
@@ -30,6 +32,7 @@ from fluffle.aggregator.run_context import RunContext
 from fluffle.aggregator.service import AggregatorService
 from fluffle.aggregator.strategies.extras import is_built_in
 from fluffle.aggregator.strategies.methods.balanced.earlier import retired_formula
+from fluffle.base.sizes import MIB
 from fluffle.broker.embedded import EmbeddedBroker
 from fluffle.executors.interface import RemoteExecutor
 from fluffle.helper.service import own_helper
@@ -60,6 +63,9 @@ if TYPE_CHECKING:
     from fluffle.worker.training.interface import LocalTrainer
 
 _log = logging.getLogger(__name__)
+
+#: The updates of a round often arrive at once, and several cores can add up so many together.
+_TOGETHER_BYTES = 64 * MIB
 
 
 class VirtualRun:
@@ -146,7 +152,14 @@ class VirtualRun:
 
     def _populate(self, pool: Pool) -> None:
         """Make the clients and the evaluator, which use this pool."""
-        trainings = Trainings(pool, self._states, self._experiment.admission.norm_factor > 0)
+        coordinator = self.service.coordinator
+        takes_rows = coordinator is not None and coordinator.buffer.takes_rows
+        trainings = Trainings(
+            pool,
+            self._states,
+            measures=self._experiment.admission.norm_factor > 0,
+            takes_rows=takes_rows and not self._experiment.aggregation.keep_updates,
+        )
         seed = self._experiment.experiment.seed
         self._clients = Clients(
             self._events,
@@ -167,9 +180,10 @@ class VirtualRun:
             next_timer=lambda: self.service.call_at,
         )
         self._arrivals.watch(self._clients, self.service)
-        if (coordinator := self.service.coordinator) is not None:
+        if coordinator is not None:
             self._own_state = UnsavedState(coordinator, self._code)
             coordinator.hold_several_per_client()
+            coordinator.buffer.together_bytes = _TOGETHER_BYTES
 
     def _close(self, pool: Pool) -> None:
         pool.close()
@@ -246,7 +260,7 @@ class VirtualRun:
         """The run must now wait for a training. Meanwhile, do work that can be done at any time."""
         self._event_log.write()
         if self.service.coordinator is not None:
-            self.service.coordinator.buffer.sum_up()
+            self.service.coordinator.buffer.work_ahead()
 
     def _at_work(self, client: str, until: float, examples: int) -> None:
         coordinator = self.service.coordinator
@@ -291,10 +305,8 @@ class VirtualRun:
         assert model is not None
         coordinator.buffer.sum_up()  # the sums are smaller than the updates
         self._event_log.flush()
-        self.service.flush()
         subjects = self._events.subjects()
-        value = {
-            "parts": {name: state_of(part) for name, part in self._parts(leader).items()},
+        value: dict[str, object] = {
             "events": subjects,
             "bundles": bundles_of(subjects),
             "answers": [delivery.envelope.message() for delivery in self._port.answers],
@@ -310,6 +322,8 @@ class VirtualRun:
         )
         constants = coordinator.run, coordinator.plan
         try:
+            self.service.flush()  # first, because files replace large arrays of the state
+            value["parts"] = {name: state_of(part) for name, part in self._parts(leader).items()}
             save(self._folder, about, value, self._states, constants, _cached(coordinator))
         except (OSError, UserError, NotPlain) as error:
             _log.warning(

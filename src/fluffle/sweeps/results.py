@@ -5,6 +5,8 @@ If a run never reached the target accuracy, its columns ``target_…`` are empty
 ``reached`` is the number of runs that reached the target.
 """
 
+from __future__ import annotations
+
 import json
 import logging
 import statistics

@@ -1,5 +1,7 @@
 """``fl.sweep``: runs all combinations of settings with several seeds, and compares the results."""
 
+from __future__ import annotations
+
 import logging
 import math
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence

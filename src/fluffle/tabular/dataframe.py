@@ -1,5 +1,7 @@
 """Converts rows to a DataFrame of pandas, which is an optional library."""
 
+from __future__ import annotations
+
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 

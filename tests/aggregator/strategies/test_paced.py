@@ -6,9 +6,9 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from fluffle.aggregator.strategies.arithmetic.trajectory import WATCHED_VALUES
 from fluffle.aggregator.strategies.base import model_of
 from fluffle.aggregator.strategies.methods.paced import MAX_GAIN, MAX_GAIN_UNSEEN, Paced
+from fluffle.schemas.rows import WATCHED_VALUES
 
 KEY = "trainable/0"
 

@@ -11,6 +11,7 @@ from fluffle.worker.engines.registry import make_trainer
 from fluffle.worker.engines.runtime import configure
 from fluffle.worker.training.interface import Job
 from tests.worker.engines.gpu_tasks import Images, plan_of
+from tests.worker.engines.jax_played_gpu import play_gpu
 
 
 def lowered(dtype: str, clients: int) -> list[dict[str, Any]]:
@@ -49,17 +50,19 @@ def lowered(dtype: str, clients: int) -> list[dict[str, Any]]:
 
 
 def lanes() -> list[int]:
-    """Returns the default lanes of a small and of a wide model, on a CPU and on a GPU."""
+    """Returns the default lanes of a small and of a wide model, on a CPU and on two GPUs."""
     from keras import Input, Sequential, layers
 
     from fluffle.worker.engines.jax.support_checks import default_lanes
 
     small = Sequential([Input((784,)), layers.Dense(128), layers.Dense(10)])
     wide = Sequential([Input((224, 224, 3)), layers.Conv2D(32, 3), layers.ReLU()])
-    return [default_lanes(model, 32, where) for model in (small, wide) for where in ("cpu", "gpu")]
+    free = None, 8 * 10**9, 80 * 10**9
+    return [default_lanes(model, 32, room) for model in (small, wide) for room in free]
 
 
 if __name__ == "__main__":
     configure(1, "jax")
+    play_gpu()
     cases = {"uint8": lowered("uint8", 2), "int32": lowered("int32", 2)}
     print(json.dumps({**cases, "larger": lowered("uint8", 40), "lanes": lanes()}))

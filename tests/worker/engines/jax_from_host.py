@@ -23,7 +23,7 @@ def results(plan: Any, room: int | None) -> list[Any]:
 
     trainer = JaxTrainer(plan, room)
     base = trainer.initial()
-    trained: list[Any] = trainer.train_many(base, [Job("3", 1), Job("1", 2)])
+    trained: list[Any] = trainer.train_many([(base, Job("3", 1)), (base, Job("1", 2))])
     return [trainer.evaluate(base), *((one.tensors, one.metrics) for one in trained)]
 
 

@@ -98,10 +98,10 @@ def test_what_would_be_trained_otherwise_than_it_is_meant_is_refused(
 
 
 @pytest.mark.slow
-def test_equal_clients_of_a_small_model_train_together_by_default(
+def test_clients_of_a_small_model_train_together_by_default(
     outcomes: dict[str, Outcomes],
 ) -> None:
-    assert outcomes["jax"]["lanes"].tolist() == [8, 1, 1, 1]
+    assert outcomes["jax"]["lanes"].tolist() == [8, 8, 8, 1]
 
 
 @pytest.mark.nightly
@@ -114,8 +114,8 @@ def test_programs_for_cuda_keep_the_examples_on_the_gpu() -> None:
     assert len(facts["uint8"]) == 2
     assert facts["uint8"] == facts["int32"] == facts["larger"]
     assert not any(program["outside"] for program in facts["uint8"])
-    # A GPU takes many more small models than a CPU, but fewer of those with large outputs.
-    assert facts["lanes"] == [8, 256, 8, 1]
+    # A GPU takes many more small models than a CPU. Of large ones, it takes as many as fit.
+    assert facts["lanes"] == [8, 256, 256, 8, 1, 8]
 
 
 @pytest.mark.slow

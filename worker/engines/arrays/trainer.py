@@ -45,6 +45,7 @@ from fluffle.worker.tasks.named_arrays import (
     copied_arrays,
     own_arrays,
     own_name,
+    taken_arrays,
     tensor_name,
 )
 from fluffle.worker.tasks.per_client_metrics import ByClient, Indices
@@ -56,7 +57,7 @@ from fluffle.worker.tasks.running_statistics import (
 )
 from fluffle.worker.tasks.task import examples_of
 from fluffle.worker.tasks.training_keys import TrainingKeys
-from fluffle.worker.training.interface import ALL, Job, Scope, TrainingResult
+from fluffle.worker.training.interface import ALL, Job, LocalTrainer, Scope, TrainingResult
 from fluffle.worker.training.message_size import check_message_size
 from fluffle.worker.training.seeds import RandomStreams
 
@@ -95,7 +96,7 @@ def begin_run(task: ArrayTask, training: TrainingTable) -> _Shared:
     return shared
 
 
-class ArrayTrainer:
+class ArrayTrainer(LocalTrainer):
     """Trains and evaluates with the code of an ``ArrayTask``. Each thread has its own trainer."""
 
     def __init__(self, plan: Plan) -> None:
@@ -150,9 +151,6 @@ class ArrayTrainer:
             return self._train(base, job)
 
     def _train(self, base: Tensors, job: Job) -> TrainingResult:
-        """The result has copies of the task's arrays, because these may be views of a model that
-        the next training changes.
-        """
         started = time.perf_counter()
         rng = job.streams(self._plan.seed).generator("task")
         wanted = self._spec if job.submodel is None else spec(own_arrays(model_groups(base)))
@@ -163,6 +161,8 @@ class ArrayTrainer:
         if not isinstance(made, tuple) or len(made) not in (4, 5):
             raise UserError("train() must return (weights, examples, metrics, state)")
         local, examples, metrics, after, *sent = made
+        local = dict(local) if isinstance(local, Mapping) else local
+        del made, given  # so ``taken_arrays`` sees which arrays the task still has
         if not (isinstance(examples, int | np.integer) and examples > 0):
             raise UserError(f"train() returned {examples!r} as the number of examples")
         if after and not self._plan.keeps_state:
@@ -297,11 +297,11 @@ class ArrayTrainer:
             raise ValueError(f"these weights do not fit {self._plan.task.name}: {wrong}")
         return {key: np.array(arrays[key]) for key in self._spec if key in wanted}
 
-    def _checked(self, local: Mapping[str, Any], base: Tensors, wanted: Spec) -> Tensors:
+    def _checked(self, local: dict[str, Any], base: Tensors, wanted: Spec) -> Tensors:
         """Returns the trained arrays with the names that they have in ``base``. So version 0
         decides which arrays are trainable, whichever process or release has made it.
         """
-        arrays = copied_arrays(local, "the weights that train() returned")
+        arrays = taken_arrays(local, "the weights that train() returned")
         if spec(arrays) != wanted:
             if unknown := arrays.keys() - wanted.keys():
                 is_whole = wanted is self._spec

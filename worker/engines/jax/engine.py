@@ -1,18 +1,21 @@
 """The JAX engine as the registry knows it: keeps the trainer that all threads share."""
 
+from __future__ import annotations
+
 import os
 from importlib.util import find_spec
 from typing import TYPE_CHECKING
 
+from fluffle.base.cores import cores
 from fluffle.schemas import Experiment, Plan, UserError
 from fluffle.worker.checks.clients import check_clients
 from fluffle.worker.engines.interface import IMPORTING
-from fluffle.worker.engines.jax.lane_batching import BundlingTrainer
 from fluffle.worker.engines.keras_engine import KerasEngine
 from fluffle.worker.engines.nvidia_driver import OLDEST_DRIVERS
 from fluffle.worker.engines.plan_cache import PlanCache
 from fluffle.worker.tasks.registry import load_task, users_code
 from fluffle.worker.tasks.task import Task
+from fluffle.worker.training.bundles import BundlingTrainer
 from fluffle.worker.training.interface import LocalTrainer
 
 if TYPE_CHECKING:
@@ -93,7 +96,10 @@ class JaxEngine(KerasEngine):
             return self._for_slots.of(plan, load_task(plan))
 
     def _new_bundling_trainer(self, plan: Plan) -> BundlingTrainer:
-        return BundlingTrainer(self._trainer.of(plan, load_task(plan)))
+        trainer = self._trainer.of(plan, load_task(plan))
+        trainer.fills_lanes = True
+        # While a GPU computes one bundle, the results of another one are copied to the host.
+        return BundlingTrainer(trainer, at_once=2 if self.gpu_name() else cores())
 
 
 def _new_trainer(plan: Plan) -> JaxTrainer:

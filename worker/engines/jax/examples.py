@@ -5,7 +5,6 @@ copy of only the examples that it uses.
 """
 
 import logging
-import math
 from typing import Any
 
 import jax
@@ -15,7 +14,7 @@ import numpy as np
 from fluffle.base.sizes import human_bytes
 from fluffle.worker.data.nested_arrays import count_examples, map_structure
 from fluffle.worker.engines.gpu_budget import Reservation, reserve
-from fluffle.worker.engines.jax.step_layout import StepLayout
+from fluffle.worker.engines.jax.step_layout import StepLayout, round_up
 from fluffle.worker.tasks.keras.sample_weights import weights_of
 from fluffle.worker.tasks.task import Task, examples_of
 from fluffle.worker.training.keras.building import BUILDING
@@ -91,10 +90,7 @@ class JaxExamples:
 def _only_used(layout: StepLayout, data: Data) -> tuple[StepLayout, Data]:
     """Returns a copy of the examples that the layout uses, and the same layout for this copy."""
     used = np.union1d(layout.indices, layout.rest)
-    # Every epoch uses the same examples. Their number must follow from the shape of the layout,
-    # because a program is compiled anew for each number.
-    *lanes, _, rows, batch_size = layout.indices.shape
-    places = math.prod(lanes) * (rows * batch_size + layout.rest.shape[-1])
-    chosen = np.resize(used, min(places, count_examples(data[1])))
+    # A program is compiled anew for each number of examples.
+    chosen = np.resize(used, min(round_up(len(used)), count_examples(data[1])))
     indices, rest = (used.searchsorted(a).astype(np.int32) for a in (layout.indices, layout.rest))
     return StepLayout(indices, layout.counts, rest), jax.tree.map(lambda array: array[chosen], data)

@@ -1,5 +1,5 @@
-"""The compiled program of the JAX engine. ``scan`` runs the steps of a training, and ``vmap`` runs
-several clients together.
+"""The compiled program of the JAX engine. It runs all steps of one client's training, and ``lanes``
+runs it for several clients.
 
 Keras models are called without state. Weights, statistics, seeds of dropout, the optimizer's
 slots and the metrics are passed from step to step as values. The device has only one copy of the
@@ -21,7 +21,6 @@ from fluffle.schemas.tables.training import TrainingTable
 from fluffle.worker.data.nested_arrays import map_structure, targets_or_none
 from fluffle.worker.engines.jax.convolution_rewrite import with_fast_convolutions
 from fluffle.worker.engines.jax.step_layout import Shape, StepLayout
-from fluffle.worker.engines.jax.support_checks import convolves_on_cpu
 from fluffle.worker.keras_internals import clear_losses, learning_rate_of
 from fluffle.worker.tasks.keras.sample_weights import broadcast_weights
 from fluffle.worker.training.algorithms.base import Algorithm, Batch, Context
@@ -60,7 +59,7 @@ class Carry(NamedTuple):
 class Program:
     """The training, gradient and evaluation of one Keras model as functions for JAX, which
     compiles them. In these functions, ``layout`` is a ``StepLayout``, and ``data`` are the examples
-    (x, y, their weights or None), which all lanes share.
+    (x, y, their weights or None).
     """
 
     def __init__(
@@ -88,7 +87,6 @@ class Program:
         #: For each of the optimizer's variables that starts as a copy of a parameter, the position
         #: of this parameter.
         self._copies = build(optimizer, self._parameters)
-        self._alone = convolves_on_cpu(model)
         self._metrics = list(model.metrics_variables)
         model.reset_metrics()
         self._zero = [jnp.asarray(v.value) for v in self._metrics]
@@ -97,26 +95,25 @@ class Program:
         rate = learning_rate_of(optimizer)
         self._rate = next((i for i, v in enumerate(optimizer.variables) if v is rate), None)
 
-    def training(self, shape: Shape, shared: bool) -> Callable[..., Any]:
-        """Returns a function of (weights, others, slots, layout, rates, given, data).
+    def training(self, shape: Shape) -> Callable[..., Any]:
+        """Returns a function of (weights, others, slots, rates, given, layout, data).
 
         The returned function gives (weights, others, slots, metrics) after the training.
-        weights: the initial weights. If ``shared`` is true, all lanes have the same initial
-        weights.
+        weights: the whole model. others: the model's variables that are no weights.
         slots: the optimizer's kept state, or nothing.
         given: what the algorithm's method ``before`` returned.
-        All inputs except ``data`` and shared weights have an axis of lanes.
         """
 
         def one(
-            base: Values,
+            whole: Values,
             others: Values,
             slots: Values,
-            layout: StepLayout,
             rates: Any,
             given: Mapping[str, Values],
+            layout: StepLayout,
             data: Any,
         ) -> Any:
+            base, others = self._parted(whole, others)
             last = jnp.arange(shape.epochs) == shape.epochs - 1
             began = list(slots or map(jnp.asarray, self.slots))
             for place, weight in self._copies.items():
@@ -133,7 +130,7 @@ class Program:
 
                 if shape.rows:
                     rows = layout.indices, layout.counts, rates[: shape.rows]
-                    carry = _scan_rows(row, carry, rows, _filled_row_count(shape, layout.counts))
+                    carry = _scan_rows(row, carry, rows, (layout.counts > 0).sum())
                 if shape.rest:
                     rest = StepExamples(data, layout.rest, None, shape.rest)
                     after = step(carry, rest, rates[-1])
@@ -156,17 +153,18 @@ class Program:
             found = self._results(carry.metrics, carry.loss / _examples(shape, layout))
             return weights, carry.others, carry.slots if slots else [], found
 
-        return self._by_lane(one, (None if shared else 0, 0, 0, 0, 0, 0, None))
+        return one
 
     def gradient(self, shape: Shape) -> Callable[..., Any]:
         """Returns a function of (weights, others, layout, data).
 
         The returned function gives the gradient of the mean loss over all examples. It computes
-        this gradient in batches, with the layers in training mode. Lanes share weights and data.
-        The other inputs have an axis of lanes.
+        this gradient in batches, with the layers in training mode.
         """
 
-        def one(weights: Values, others: Values, layout: StepLayout, data: Any) -> Any:
+        def one(whole: Values, others: Values, layout: StepLayout, data: Any) -> Any:
+            weights, others = self._parted(whole, others)
+
             def step(carry: Any, taken: StepExamples) -> Any:
                 others, sums = carry
                 (_, (others, _)), gradients = self._gradients(weights, others, self._zero, taken)
@@ -178,30 +176,14 @@ class Program:
             total = _examples(shape, layout)
             return [gradient / total for gradient in sums]
 
-        return self._by_lane(one, (None, 0, 0, None))
-
-    def _by_lane(self, one: Callable[..., Any], axes: Sequence[int | None]) -> Callable[..., Any]:
-        """Returns a function that calls ``one`` for all lanes together.
-
-        axes: for each input, 0 if the input has a value for each lane, and None if all lanes share
-        it.
-        """
-        if not self._alone:
-            return jax.jit(jax.vmap(one, in_axes=tuple(axes)))
-
-        def only(*inputs: Any) -> Any:
-            pairs = zip(inputs, axes, strict=True)
-            found = one(
-                *(a if axis is None else jax.tree.map(itemgetter(0), a) for a, axis in pairs)
-            )
-            return jax.tree.map(lambda a: a[None], found)
-
-        return jax.jit(only)
+        return one
 
     def evaluation(self, shape: Shape) -> Callable[..., Any]:
         """Returns a function of (weights, others, layout, data) that returns the metrics."""
 
-        def measure(weights: Values, others: Values, layout: StepLayout, data: Any) -> Any:
+        def measure(whole: Values, others: Values, layout: StepLayout, data: Any) -> Any:
+            weights, others = self._parted(whole, others)
+
             def step(carry: Any, taken: StepExamples) -> Any:
                 metrics, total = carry
                 loss, (_, metrics) = self._forward(weights, others, metrics, taken, training=False)
@@ -211,7 +193,12 @@ class Program:
             metrics, loss = _over_rows(shape, step, start, layout, data)
             return self._results(metrics, loss / _examples(shape, layout))
 
-        return jax.jit(measure)
+        return measure
+
+    def _parted(self, whole: Values, others: Values) -> tuple[Values, Values]:
+        """Returns the trained weights, and all other variables."""
+        cut = len(self._parameters)
+        return whole[:cut], [*whole[cut:], *others]
 
     def _restore_frozen(self, stage: Stage, before: Carry, after: Carry) -> Carry:
         """Returns the values in ``after``. But if this stage does not train a weight, the weight
@@ -396,13 +383,6 @@ def _row(shape: Shape, data: Any, indices: Any, count: Any) -> StepExamples:
     return StepExamples(data, indices, mask, count)
 
 
-def _filled_row_count(shape: Shape, counts: Any) -> Any:
-    """If rows without examples are skipped, returns the number of rows with examples. Otherwise,
-    returns None.
-    """
-    return (counts > 0).sum() if shape.skips else None
-
-
 def _examples(shape: Shape, layout: StepLayout) -> Any:
     """Returns the number of examples in the last epoch."""
     return layout.counts[-1].sum() + (0 if shape.ends_early else shape.rest)
@@ -418,9 +398,7 @@ def _over_rows[C](
 
     counts = layout.counts[0]
     if shape.rows:
-        carry = _scan_rows(
-            row, carry, (layout.indices[0], counts), _filled_row_count(shape, counts)
-        )
+        carry = _scan_rows(row, carry, (layout.indices[0], counts), (counts > 0).sum())
     if shape.rest:
         carry = step(carry, StepExamples(data, layout.rest[0], None, shape.rest))
     return carry

@@ -48,7 +48,7 @@ class RandomInputs:
             return shape_of(examples, epochs or self._table.epochs, size, self._padded)
         batches = max(1, math.ceil(examples / size))
         shape = shape_of(examples, math.ceil(steps / batches), size, self._padded)
-        return shape._replace(skips=True, ends_early=True) if steps % batches else shape
+        return shape._replace(ends_early=True) if steps % batches else shape
 
     def orders(
         self,
@@ -85,18 +85,19 @@ class RandomInputs:
     def _as_generators(self, seeds: NDArray[np.int64]) -> list[Any]:
         return [seeds[:, i].astype(np.uint32).astype(d) for i, d in enumerate(self._seed_dtypes)]
 
-    def rates(self, version: int, shape: Shape, mine: StepLayout) -> NDArray[np.float32]:
+    def rates(self, versions: Sequence[int], shape: Shape, mine: StepLayout) -> NDArray[np.float32]:
         """Returns the learning rate of each step, shape (lanes, epochs, steps of an epoch)."""
         table = self._table
         steps = shape.rows + (1 if shape.rest else 0)
-        rate = table.rate
+        rates = np.full(len(versions), table.rate)
         if table.version_schedule is not None:
-            rate *= table.version_schedule.at(version)
+            rates *= [table.version_schedule.at(version) for version in versions]
         of_step = np.ones((len(mine.counts), shape.epochs, steps))
         if table.local_schedule is not None:
             # Rows without examples are not counted as steps.
             full = np.count_nonzero(mine.counts[:, :1], axis=-1)[..., None]
             before = np.arange(shape.epochs)[:, None] * (full + (1 if shape.rest else 0))
             numbers = before + np.minimum(np.arange(steps), full)
-            of_step = np.vectorize(table.local_schedule.at, otypes=[float])(numbers)
-        return (rate * of_step).astype(np.float32)
+            factors = map(table.local_schedule.at, range(numbers.max() + 1))
+            of_step = np.fromiter(factors, float)[numbers]
+        return np.asarray(rates[:, None, None] * of_step, np.float32)

@@ -2,14 +2,16 @@
 program uses.
 
 A program is compiled for one ``Shape``. Clients with the same shape can train as lanes of one
-program. The batches of an epoch are rows of ``batch_size`` indices. ``padded`` means that the loss
-of an example does not depend on the other examples. Then a short row is filled up, and the
-additional examples are masked. If examples affect each other, as in batch normalisation, the short
-last batch of an epoch is a separate step with its true size. The number of rows is rounded up, so
-that clients with similar numbers of examples share a program. The program skips rows without
-examples.
+program. The batches of an epoch are rows of ``batch_size`` indices. A program has room for many
+rows, and runs only those with examples, so clients of very different sizes share it.
+
+``padded`` means that the loss of an example does not depend on the other examples. Then a short row
+is filled up, and the additional examples are masked. If examples affect each other, as in batch
+normalisation, the short last batch of an epoch is a separate step with its true size, and this size
+is a part of the shape.
 """
 
+import math
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
@@ -18,20 +20,24 @@ from numpy.typing import NDArray
 
 Indices = NDArray[np.int32]
 
+#: The rows of the smallest program, and the factor to the next. An empty row costs almost nothing.
+_FEWEST_ROWS = 64
+_MORE_ROWS = 8
+#: A smaller batch takes about the same time, so it is not worth a program of its own.
+_SMALL_BATCH = 32
+
 
 class Shape(NamedTuple):
     """The sizes for which a program is compiled."""
 
     epochs: int
-    #: The number of batches of ``batch_size`` in an epoch.
+    #: The most batches of ``batch_size`` in an epoch.
     rows: int
     batch_size: int
     #: The number of examples in an epoch's last batch, if this batch is a separate step.
     rest: int
     #: Whether rows may have fewer examples than ``batch_size``.
     masked: bool
-    #: Whether rows may be empty.
-    skips: bool
     #: Whether the training ends within its last epoch. This epoch then has no separate last step.
     ends_early: bool = False
 
@@ -57,31 +63,22 @@ def shape_of(examples: int, epochs: int, batch_size: int, padded: bool) -> Shape
 
     padded: whether a short batch may be filled up with masked examples.
     """
-    if padded and examples < batch_size:  # batch_size may be far larger than the client's data
-        size = round_up_steps(examples)
-        return Shape(epochs, 1, size, 0, masked=size > examples, skips=False)
-    full, rest = divmod(examples, batch_size)
-    steps = full + (1 if padded and rest else 0)
-    rows = round_up_steps(steps)
-    return Shape(
-        epochs,
-        rows,
-        batch_size if rows else 1,
-        0 if padded else rest,
-        masked=padded and rest > 0,
-        skips=rows > steps,
-    )
+    if padded and (size := round_up(max(examples, _SMALL_BATCH))) < batch_size:
+        return Shape(epochs, 1, size, 0, masked=True)  # batch_size may be far larger than a client
+    steps = math.ceil(examples / batch_size) if padded else examples // batch_size
+    rows = _FEWEST_ROWS if steps else 0
+    while rows < steps:
+        rows *= _MORE_ROWS
+    rest = 0 if padded else examples % batch_size
+    return Shape(epochs, rows, batch_size if rows else 1, rest, masked=padded)
 
 
-def round_up_steps(steps: int) -> int:
-    """Returns the number of steps for which a program is compiled: the smallest of 1, 2, 3, 4, 6,
-    8, 12, 16, … that is enough. Therefore, clients of many sizes need only a few programs, and at
-    most a third of a program's steps is empty.
+def round_up(count: int) -> int:
+    """Returns the smallest of 1, 2, 3, 4, 6, 8, 12, 16, … that is enough. So many sizes need only a
+    few programs, which waste at most a third.
     """
-    if steps == 0:
-        return 0
-    power = 1 << (steps - 1).bit_length()
-    return power * 3 // 4 if power >= 4 and steps <= power * 3 // 4 else power
+    power = 1 << (count - 1).bit_length()
+    return power * 3 // 4 if power >= 4 and count <= power * 3 // 4 else power
 
 
 def layout(

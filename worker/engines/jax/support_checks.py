@@ -27,9 +27,10 @@ _INSTEAD = "remove training.engine to use TensorFlow"
 #: By default, the models of all lanes on a CPU have at most this many values together. Larger
 #: models train faster alone, because their lanes do not fit into a processor's cache.
 _IN_CACHE = 2_000_000
-#: The same for the weights and the layers' outputs on a GPU. With gradients and the optimizer's
-#: state, these values need about 2 GB.
-_ON_GPU = 100_000_000
+#: On a GPU, the lanes may take this part of the free memory. A lane needs about so many bytes for
+#: each weight and each output of a layer, with gradients and the optimizer's state.
+_SHARE = 0.25
+_BYTES_PER_VALUE = 24
 _LANES_ON_CPU = 8
 _LANES_ON_GPU = 256
 
@@ -81,19 +82,16 @@ def convolves_on_cpu(model: keras.Model) -> bool:
     return _convolves(model) and jax.default_backend() == "cpu"
 
 
-def default_lanes(model: keras.Model, batch_size: int, platform: str) -> int:
-    """Returns how many equal clients train together if the plan does not say.
+def default_lanes(model: keras.Model, batch_size: int, free_bytes: int | None) -> int:
+    """Returns how many clients train together if the plan does not say.
 
-    platform: JAX's name for the kind of device. The result does not depend on a GPU's memory, so
-    that a run compiles the same programs on every GPU.
+    free_bytes: the free memory of the GPU; None on a CPU.
     """
     weights = int(model.count_params())
-    if platform == "cpu":
+    if free_bytes is None:
         return min(_LANES_ON_CPU, max(1, _IN_CACHE // weights))
-    outputs = _outputs_of(model)
-    if outputs is None:
-        return min(_LANES_ON_CPU, max(1, _ON_GPU // weights))
-    return min(_LANES_ON_GPU, max(1, _ON_GPU // (weights + batch_size * outputs)))
+    values = weights + batch_size * (_outputs_of(model) or 0)
+    return min(_LANES_ON_GPU, max(1, int(_SHARE * free_bytes) // (_BYTES_PER_VALUE * values)))
 
 
 def _outputs_of(model: keras.Model) -> int | None:

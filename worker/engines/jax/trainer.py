@@ -1,16 +1,17 @@
-"""Trains clients on JAX. Clients with the same base and shape are lanes of one compiled program.
+"""Trains clients on JAX. Clients with the same shape are lanes of one compiled program.
 
-The result of a client depends only on (base, seed, client, turn, epochs) and on the program's
-number of lanes, not on the other clients. If the training uses no random numbers, JAX and
-TensorFlow give the same result up to float32 rounding. But the two engines use different generators
-for the order of examples and for dropout.
+The result of a client depends only on (base, seed, client, turn, epochs), not on the other clients.
+On a GPU, its rounding also depends on the program's number of lanes. If the training uses no random
+numbers, JAX and TensorFlow give the same result up to float32 rounding. But the two engines use
+different generators for the order of examples and for dropout.
 """
 
 import dataclasses
+import logging
 import time
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
 from functools import cached_property, partial
+from operator import itemgetter
 from typing import Any
 
 import jax
@@ -19,20 +20,23 @@ import keras
 import numpy as np
 
 from fluffle.schemas import Plan, Tensors, UserError
-from fluffle.schemas.tables.devices import DevicesTable
 from fluffle.schemas.tensors import group, named
 from fluffle.worker.data.nested_arrays import count_examples, map_structure, targets_or_none
+from fluffle.worker.engines.gpu_discovery import room_bytes
+from fluffle.worker.engines.gpu_faults import memory_error
 from fluffle.worker.engines.jax.algorithm_calls import Kind, call_per_lane
 from fluffle.worker.engines.jax.examples import JaxExamples
+from fluffle.worker.engines.jax.lanes import on_cpu
 from fluffle.worker.engines.jax.program import Program
 from fluffle.worker.engines.jax.program_cache import ProgramCache
 from fluffle.worker.engines.jax.random_inputs import RandomInputs
+from fluffle.worker.engines.jax.row_device import JaxDevice, rows_with_measures
 from fluffle.worker.engines.jax.step_layout import (
     Indices,
     Shape,
     StepLayout,
     layout,
-    round_up_steps,
+    round_up,
     shape_of,
     truncate_layout,
 )
@@ -50,7 +54,7 @@ from fluffle.worker.tasks.registry import load_task
 from fluffle.worker.tasks.usable_client import first_usable_client
 from fluffle.worker.training.algorithms.base import Algorithm, Given, Turn, TurnOf
 from fluffle.worker.training.algorithms.registry import algorithms_code
-from fluffle.worker.training.interface import Job, TrainingResult
+from fluffle.worker.training.interface import Job, Stop, TrainingResult, Work
 from fluffle.worker.training.keras.building import BUILDING, floats
 from fluffle.worker.training.keras.dataset_metrics import Predicted, outputs_of
 from fluffle.worker.training.keras.local_state import recurrent_states
@@ -58,10 +62,10 @@ from fluffle.worker.training.keras.trainer import KerasTrainer
 from fluffle.worker.training.keras.variables import non_trainable_of
 from fluffle.worker.training.model_trainer import EVALUATION_BATCH
 from fluffle.worker.training.seeds import Purpose, RandomStreams, optimizer_group
+from fluffle.worker.training.tensor_cache import TensorCache
 from fluffle.worker.type_aliases import Nested
 
-#: How many clients are compared to find out whether all clients are equal.
-_COMPARED = 50
+_log = logging.getLogger(__name__)
 
 
 class JaxTrainer(KerasTrainer):
@@ -90,85 +94,84 @@ class JaxTrainer(KerasTrainer):
         self._drawing = RandomInputs(plan.training, dtypes, self._whole, self._padded)
         self._examples = JaxExamples(self.task, room)
         self._compiled = ProgramCache(self._program)
+        self._bases = TensorCache(jax.device_put)
+        self._row_device = None if on_cpu() else JaxDevice()
+        #: Whether each step on a GPU has all lanes. A worker sets this, so that the real clock has
+        #: no effect on results, and so that it compiles few programs.
+        self.fills_lanes = False
 
     def _compile(self) -> None:
         check_supported(self._model)
         compile_model(self.task, self._model, weighted=True)
 
-    def adopt(self, plan: Plan) -> None:
-        super().adopt(plan)
-        self.__dict__.pop("lanes", None)  # depends on the partition and the devices
-
     # ---- training
 
     @cached_property
     def lanes(self) -> int:
-        """The largest number of trainings that can run together."""
+        """As ``LocalTrainer.lanes``. The number falls if the device's memory is too small."""
         if convolves_on_cpu(self._model):
             return 1
-        if chosen := self.plan.training.lanes:
-            return chosen
-        # Each number of examples, epochs and lanes needs its own program. If clients differ,
-        # compiling takes longer than training. So by default, only equal clients train together.
-        shapes = set()
-        for client in range(min(self.plan.task.clients, _COMPARED)):
-            with suppress(Exception):  # the turn of a bad client reports the error
-                shapes.add(self.shape(str(client), None))
-        stragglers = (self.plan.devices or DevicesTable()).with_preset.stragglers
-        if stragglers or len(shapes) > 1:
-            return 1
-        return default_lanes(self._model, self.plan.training.batch_size, jax.default_backend())
+        room = None if on_cpu() else room_bytes()
+        training = self.plan.training
+        return training.lanes or default_lanes(self._model, training.batch_size, room)
 
-    def shape(self, client: str, epochs: int | None, steps: int | None = None) -> Shape:
-        """Returns the sizes for which a client's training is compiled. Trainings with equal
-        sizes can share a program.
-
-        Raises: ValueError if the client does not exist.
+    def shape(self, job: Job) -> Shape:
+        """Returns the sizes for which this training is compiled. Raises: ValueError if the client
+        does not exist.
         """
-        return self._drawing.shape(len(self.task.client_indices(client)), epochs, steps)
+        return self._drawing.shape(len(self.task.client_indices(job.client)), job.epochs, job.steps)
 
-    def train(
-        self, base: Tensors, job: Job, stop: Callable[[], bool] | None = None
-    ) -> TrainingResult:
+    def train(self, base: Tensors, job: Job, stop: Stop | None = None) -> TrainingResult:
         """As ``LocalTrainer.train``, but ``stop`` does not end a running program."""
-        (trained,) = self.train_many(base, [job])
-        if isinstance(trained, UserError):
+        (trained,) = self.train_many([(base, job)])
+        if isinstance(trained, BaseException):
             raise trained
         return trained
 
     def train_many(
-        self, base: Tensors, jobs: Sequence[Job], lanes: int | None = None
+        self, work: Sequence[Work], stop: Stop | None = None
     ) -> list[TrainingResult | UserError]:
-        """Train several clients at the same time from the same base version. All trainings must
-        have the same shape. There must not be more trainings than lanes.
-
-        lanes: the number of lanes in the program. Pass this argument if the number of trainings can
-        differ from call to call. Default: as many lanes as these trainings need. Returns, for each
-        training, the result or the error. Raises: UserError, or ValueError if ``base`` does not
-        fit.
+        """As ``LocalTrainer.train_many``. Raises: an error that concerns all these jobs, such as
+        ValueError if a base does not fit.
         """
-        began_at = time.perf_counter()
-        indices = []
-        few = list[TrainingResult | UserError]()
-        for job in jobs:
+        results: list[TrainingResult | UserError] = []
+        while rest := work[len(results) :]:
+            lanes = self._lanes_for(len(rest))
             try:
-                indices.append(self._indices_of(job.client))
-            except ValueError as error:
-                few.append(UserError(str(error)))
-        if few:  # all clients have too few examples, because all have the same shape
-            return few
+                results += self._train_together(rest[:lanes], lanes)
+            except Exception as error:
+                if lanes == 1 or not ("RESOURCE_EXHAUSTED" in str(error) or memory_error(error)):
+                    raise
+                self.lanes = min(self.lanes, lanes // 2)
+                _log.info(
+                    f"The memory is too small for {lanes} clients in one step, so at most "
+                    f"{self.lanes} now train together."
+                )
+        return results
+
+    def _lanes_for(self, jobs: int) -> int:
+        """On a GPU, each number of lanes needs its own program, so some lanes may stay idle."""
+        if on_cpu():
+            return min(self.lanes, jobs)
+        return self.lanes if self.fills_lanes else min(self.lanes, round_up(jobs))
+
+    def _train_together(self, work: Sequence[Work], lanes: int) -> list[TrainingResult | UserError]:
+        began_at = time.perf_counter()
+        try:
+            indices = [self._indices_of(job.client) for _, job in work]
+        except ValueError as error:  # all clients have too few examples, because all have one shape
+            if len(work) == 1:
+                return [UserError(str(error))]
+            return [self._train_together([one], 1)[0] for one in work]
         bundle = _Bundle(
-            base,
-            jobs,
-            shape=self._drawing.shape(len(indices[0]), jobs[0].epochs, jobs[0].steps),
-            lanes=lanes
-            or min(self.lanes, round_up_steps(len(jobs))),  # rounded up to need few programs
+            bases=[base for base, _ in work],
+            jobs=[job for _, job in work],
+            shape=self.shape(work[0][1]),
+            lanes=lanes,
             indices=indices,
-            turns=[
-                self._turn_of(base, job, len(mine)) for job, mine in zip(jobs, indices, strict=True)
-            ],
+            turns=[self._turn_of(*one, len(mine)) for one, mine in zip(work, indices, strict=True)],
             began_at=began_at,
-            again=[{} for _ in jobs],
+            again=[{} for _ in work],
         )
         answer = partial(self._answer, bundle)
         givens = call_per_lane(bundle.turns, lambda _, turn: self._before(turn), answer)
@@ -182,11 +185,16 @@ class JaxTrainer(KerasTrainer):
             answer,
         )
 
-    def _start_weights(self, bundle: _Bundle, which: Sequence[int]) -> list[Tensors]:
+    def _start_weights(
+        self, bundle: _Bundle, which: Sequence[int], is_personal: bool = True
+    ) -> list[Tensors]:
         """Returns the whole model that each of these clients trains."""
-        if self._shares:
-            return [self._checked(self._whole_of(bundle.base))] * len(which)
-        return [self._checked(self._whole_of(bundle.base, bundle.jobs[i].state)) for i in which]
+        if is_personal and not self._shares:
+            pairs = ((bundle.bases[i], bundle.jobs[i].state) for i in which)
+            return [self._checked(self._whole_of(*pair)) for pair in pairs]
+        bases = {id(bundle.bases[i]): bundle.bases[i] for i in which}
+        wholes = {key: self._checked(self._whole_of(base)) for key, base in bases.items()}
+        return [wholes[id(bundle.bases[i])] for i in which]
 
     def _run(
         self,
@@ -197,9 +205,7 @@ class JaxTrainer(KerasTrainer):
         purpose: Purpose = "order",
     ) -> list[TrainingResult | UserError]:
         """Run local trainings of these clients of the bundle, from these weights."""
-        lanes = bundle.lanes
         shape = bundle.shape
-        shares = self._shares and purpose == "order"
         jobs, mine = bundle.of_lanes(which)
         layouts, seeds = self._drawing.orders(self._streams(jobs), mine, shape, purpose)
         if shape.ends_early:
@@ -207,32 +213,59 @@ class JaxTrainer(KerasTrainer):
             layouts = truncate_layout(
                 layouts, [(j.steps or 0) % self._batches(len(m)) for j, m in pairs]
             )
-        weights, others = self._split(bundle.filled(wholes), seeds, shares)
-        layouts, data = self._examples.used_by(layouts, "dataset", trains=True)
-        found = self._compiled.training(shape, lanes, shares)(
-            weights,
-            others,
+        bases = self._on_device(bundle.filled(wholes))
+        trained, others, slots, metrics = self._compiled.training(shape)(
+            bases,
+            self._unsent(len(jobs), seeds),
             self._slots(jobs, purpose),
-            layouts,
-            self._drawing.rates(jobs[0].version, shape, layouts),
+            self._drawing.rates([job.version for job in jobs], shape, layouts),
             {name: _stacked(bundle.filled([one[name] for one in given])) for name in given[0]},
-            data,
+            *self._examples.used_by(layouts, "dataset", trains=True),
         )
-        trained, others, slots, metrics = jax.device_get(found)
-        values = (*trained, *others[: self._values])
+        stacks = dict(zip(self._spec, [*trained, *others[: self._values]], strict=True))
+        rows = self._rows_of(jobs[: len(which)], purpose, stacks, bases, wholes)
+        needed = {name: one for name, one in stacks.items() if not all(name in row for row in rows)}
+        on_host, slots, metrics = jax.device_get((needed, slots, metrics))
         results: list[TrainingResult | UserError] = []
-        for i in range(len(which)):
-            arrays = [a[i, ...] for a in values]
+        for i, row in enumerate(rows):
             measured = floats({name: value[i] for name, value in metrics.items()})
-            kept = named(optimizer_group(purpose), [a[i, ...] for a in slots])
+            kept = named(optimizer_group(purpose), [np.asarray(a[i]) for a in slots])
             try:
                 self._check_inputs("dataset", mine[i], measured)
             except UserError as error:
                 results.append(error)
                 continue
-            tensors = dict(zip(self._spec, arrays, strict=True))
+            tensors = {
+                name: row[name] if name in row else np.asarray(on_host[name][i]) for name in stacks
+            }
             results.append(TrainingResult(tensors, len(mine[i]), measured, state=kept))
         return results
+
+    def _rows_of(
+        self,
+        jobs: Sequence[Job],
+        purpose: Purpose,
+        trained: Mapping[str, Any],
+        bases: Sequence[Any],
+        wholes: Sequence[Tensors],
+    ) -> list[Tensors]:
+        """Returns the result of ``RowMaker.arrays`` for each job, or else no tensors."""
+        rows = self._row_maker(jobs, purpose)
+        if rows is None:
+            return [{} for _ in jobs]
+        places = [*map([*self._spec].index, rows.names)]
+        values, measures = rows_with_measures(
+            [trained[name] for name in rows.names],
+            [[base[place] for place in places] for base in bases],
+            self._places,
+            is_delta=jobs[0].row == "delta",
+        )
+        return [*map(rows.arrays, values, np.asarray(measures), wholes, jobs, strict=False)]
+
+    @cached_property
+    def _places(self) -> Any:
+        assert self._rows is not None
+        return jnp.asarray(self._rows.layout.places)
 
     def trace(self) -> dict[str, Any]:
         """Check a training without computing it. Returns the training's metrics, which have shapes
@@ -249,16 +282,21 @@ class JaxTrainer(KerasTrainer):
         (given,) = call_per_lane([turn], lambda _, turn: self._before(turn), lambda *_: [base])
         if isinstance(given, UserError):
             raise given
-        _, _, _, metrics = jax.eval_shape(
-            self._compiled.program.training(shape, self._shares),
-            *self._split([self._checked(self._whole_of(base))], seeds, self._shares),
+        of_lanes = (
+            self._unsent(1, seeds),
             self._slots([job], "order"),
-            layouts,
-            self._drawing.rates(0, shape, layouts),
+            self._drawing.rates([0], shape, layouts),
             {name: _stacked([arrays]) for name, arrays in given.items()},
+            layouts,
+        )
+        whole = self._checked(self._whole_of(base))
+        _, _, _, metrics = jax.eval_shape(
+            self._compiled.program.training(shape),
+            [whole[name] for name in self._spec],
+            *jax.tree.map(itemgetter(0), of_lanes),
             self._examples.on_host("dataset"),
         )
-        return {name: np.zeros(value.shape[1:]) for name, value in metrics.items()}
+        return {name: np.zeros(value.shape) for name, value in metrics.items()}
 
     # ---- what the algorithm does
 
@@ -292,12 +330,14 @@ class JaxTrainer(KerasTrainer):
         shape = bundle.shape._replace(epochs=1, ends_early=False)
         jobs, mine = bundle.of_lanes(which)
         layouts, seeds = self._drawing.as_they_are(self._streams(jobs), mine, shape)
-        whole = self._checked(self._whole_of(bundle.base))
-        gradients = self._compiled.gradient(shape, bundle.lanes)(
-            *self._split([whole] * len(jobs), seeds, True),
+        wholes = self._start_weights(bundle, which, is_personal=False)
+        gradients = self._compiled.gradient(shape)(
+            self._on_device(bundle.filled(wholes)),
+            self._unsent(len(jobs), seeds),
             *self._examples.used_by(layouts, "dataset", trains=True),
         )
-        return [[a[i, ...] for a in jax.device_get(gradients)] for i in range(len(which))]
+        on_host = jax.device_get(gradients)
+        return [[np.asarray(a[i]) for a in on_host] for i in range(len(which))]
 
     def _local(self, bundle: _Bundle, client: int, trained: TrainingResult | UserError) -> Tensors:
         if isinstance(trained, UserError):
@@ -318,23 +358,15 @@ class JaxTrainer(KerasTrainer):
         name = optimizer_group(purpose)
         return _stacked([group(name, job.state or {}) or first for job in jobs])
 
-    def _split(
-        self, wholes: Sequence[Mapping[str, Any]], seeds: Sequence[Any], shares: bool
-    ) -> tuple[list[Any], list[Any]]:
-        """Returns (parameters, the model's other variables) in the form that a program takes.
+    def _on_device(self, wholes: Sequence[Tensors]) -> list[list[Any]]:
+        """Returns the weights of each lane. A base is copied to the device only once."""
+        distinct = {id(whole): [whole[name] for name in self._spec] for whole in wholes}
+        copies = {key: self._bases.make(arrays) for key, arrays in distinct.items()}
+        return [copies[id(whole)] for whole in wholes]
 
-        shares: whether all clients start with the same parameters. All other arrays have an axis
-        for the lanes.
-        """
-        names = [*self._spec]
-        cut = len(self._parameters)
-        weights = [
-            wholes[0][name] if shares else np.stack([whole[name] for whole in wholes])
-            for name in names[:cut]
-        ]
-        values = [np.stack([whole[name] for whole in wholes]) for name in names[cut:]]
-        carried = [np.broadcast_to(zero, (len(wholes), *zero.shape)) for zero in self._carried]
-        return weights, [*values, *seeds, *carried]
+    def _unsent(self, lanes: int, seeds: Sequence[Any]) -> list[Any]:
+        """Returns the model's variables that are no weights, each with an axis of lanes."""
+        return [*seeds, *(np.broadcast_to(zero, (lanes, *zero.shape)) for zero in self._carried)]
 
     # ---- evaluation
 
@@ -343,11 +375,10 @@ class JaxTrainer(KerasTrainer):
         count = len(indices) - (len(indices) % size if self._whole else 0)
         shape = shape_of(count, 1, size, self._padded)
         rows = StepLayout(*(a[0] for a in layout([indices[:count]], shape)))
-        arrays = [weights[name] for name in self._spec]
-        cut = len(self._parameters)
-        others = [*arrays[cut:], *self._first_seeds, *self._carried]
+        (arrays,) = self._on_device([weights])
+        others = [*self._first_seeds, *self._carried]
         run = self._compiled.evaluation(shape, part)
-        found = run(arrays[:cut], others, *self._examples.used_by(rows, part, trains=False))
+        found = run(arrays, others, *self._examples.used_by(rows, part, trains=False))
         return floats(jax.device_get(found))
 
     def _predictor(self, weights: Tensors) -> Callable[[Nested], Predicted]:
@@ -357,7 +388,7 @@ class JaxTrainer(KerasTrainer):
         def predict(x: Nested) -> Predicted:
             # Each batch size needs its own program, so examples are repeated to reach few sizes.
             count = count_examples(x)
-            rows = np.arange(round_up_steps(count) if self._padded else count) % count
+            rows = np.arange(round_up(count) if self._padded else count) % count
             with BUILDING:
                 found = self._predict(values, map_structure(lambda array: array[rows], x))
             cut: Predicted = jax.tree.map(lambda array: np.asarray(array)[:count], found)
@@ -402,7 +433,7 @@ class JaxTrainer(KerasTrainer):
 class _Bundle:
     """Several turns that run together."""
 
-    base: Tensors
+    bases: Sequence[Tensors]
     jobs: Sequence[Job]
     shape: Shape
     #: The program's number of lanes, which is at least the number of turns.
@@ -416,7 +447,9 @@ class _Bundle:
     again: Sequence[Tensors]
 
     def filled[T](self, values: Sequence[T]) -> list[T]:
-        """Returns a value for each lane. Idle lanes repeat the first value."""
+        """Returns a value for each lane. Idle lanes repeat the first value. A CPU has none."""
+        if on_cpu():
+            return [*values]
         return [*values, *[values[0]] * (self.lanes - len(values))]
 
     def of_lanes(self, which: Sequence[int]) -> tuple[list[Job], list[Indices]]:

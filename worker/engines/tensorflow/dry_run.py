@@ -1,5 +1,7 @@
 """Tries a task on TensorFlow, with one batch of two examples, the loss and the metrics."""
 
+from __future__ import annotations
+
 import logging
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager

@@ -30,10 +30,10 @@ from fluffle.worker.engines.tensorflow.gradients import LossScaled, gradients_of
 from fluffle.worker.engines.tensorflow.graph_function import graph_function
 from fluffle.worker.engines.tensorflow.internals import call_unchecked
 from fluffle.worker.engines.tensorflow.micro_batches import accumulate_gradients
+from fluffle.worker.engines.tensorflow.row_device import TensorFlowDevice, row_function
 from fluffle.worker.engines.tensorflow.schedules import LocalOptimizer
 from fluffle.worker.engines.tensorflow.shared_graph import with_other_variables
 from fluffle.worker.engines.tensorflow.step_counter import StepCounter
-from fluffle.worker.engines.tensorflow.tensor_cache import TensorCache
 from fluffle.worker.engines.tensorflow.turn_values import ValuesOfTurn
 from fluffle.worker.tasks.keras.losses import compile_model
 from fluffle.worker.tasks.keras.sample_weights import broadcast_weights
@@ -50,10 +50,12 @@ from fluffle.worker.training.keras.trainer import KerasTrainer
 from fluffle.worker.training.keras.variables import overrides_method, tables_of, weights_of
 from fluffle.worker.training.model_trainer import EVALUATION_BATCH
 from fluffle.worker.training.phases import Stage
+from fluffle.worker.training.rows import RowMaker
 from fluffle.worker.training.seeds import Purpose
+from fluffle.worker.training.tensor_cache import TensorCache
 from fluffle.worker.type_aliases import Nested
 
-_bases = TensorCache()
+_bases = TensorCache(lambda arrays: [*map(tf.convert_to_tensor, arrays)])
 #: The examples of each task, by part, device, and whether they are trained.
 _tensors: WeakKeyDictionary[Task, dict[tuple[str, Gpu | None, bool], TensorFlowBatches]] = (
     WeakKeyDictionary()
@@ -72,6 +74,9 @@ class TensorFlowTrainer(KerasTrainer):
         """
         self._gpu = gpu or gpu_in_use()
         super().__init__(plan)
+        self._row_device = TensorFlowDevice(self._gpu) if self._gpu else None
+        #: The compiled ``row_function``, for deltas (True) and for weights.
+        self._row_functions: dict[bool, Callable[..., Any]] = {}
         self._weights = [*weights_of(self._model).values()]
         self._tables = tables_of(self._model)
         #: A TensorFlow variable that becomes true when the training should stop.
@@ -178,7 +183,22 @@ class TensorFlowTrainer(KerasTrainer):
             values, metrics = call_unchecked(function, [*weights, *inputs])
         found = floats(metrics)
         self._check_inputs("dataset", indices, found)
-        return TrainingResult(self._named(values), len(indices), found)
+        rows = self._row_maker([job], purpose)
+        row = self._as_row(rows, values, weights, whole, job) if rows else {}
+        return TrainingResult(self._named(values, row), len(indices), found)
+
+    def _as_row(
+        self, rows: RowMaker, trained: list[Any], base: list[Any], whole: Tensors, job: Job
+    ) -> Tensors:
+        """As ``RowMaker.arrays``. trained, base: the tensors of the whole model."""
+        is_delta = job.row == "delta"
+        if is_delta not in self._row_functions:
+            self._row_functions[is_delta] = row_function(rows.layout.places, is_delta)
+        by_name = (dict(zip(self._spec, one, strict=False)) for one in (trained, base))
+        values, measures = self._row_functions[is_delta](
+            *([one[name] for name in rows.names] for one in by_name)
+        )
+        return rows.arrays(values, measures.numpy(), whole, job)
 
     def _on_host(self, array: Array) -> Any:
         """Returns a tensor that the host can read without waiting for a GPU."""
@@ -215,12 +235,14 @@ class TensorFlowTrainer(KerasTrainer):
 
         return graph_function(predict, reduce_retracing=self._whole is None)
 
-    def _named(self, values: list[Any]) -> Tensors:
-        """Returns the weights under the names that they have in messages."""
-        arrays: list[Any] = [np.asarray(v) for v in values]
-        if self._tables is not None:
-            arrays.append(self._tables)
-        return dict(zip(self._spec, arrays, strict=True))
+    def _named(self, values: list[Any], row: Tensors | None = None) -> Tensors:
+        """Returns the weights under the names that they have in messages. Those in ``row`` are not
+        copied to the host.
+        """
+        row = row or {}
+        tables = [] if self._tables is None else [self._tables]
+        pairs = zip(self._spec, [*values, *tables], strict=True)
+        return {name: row[name] if name in row else np.asarray(value) for name, value in pairs}
 
     def _checked(self, tensors: Tensors) -> list[Any]:
         known = _bases.find([tensors[name] for name in self._spec if name in tensors])

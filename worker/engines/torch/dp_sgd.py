@@ -30,7 +30,7 @@ from fluffle.worker.engines.torch.ghost_clipping import (
 from fluffle.worker.engines.torch.index_checks import checked_indices
 from fluffle.worker.engines.torch.step.algorithm_calls import AlgorithmCalls
 from fluffle.worker.engines.torch.step.forward_and_loss import BATCH_NORMS, Objective
-from fluffle.worker.engines.torch.trainer import Stop, TorchTrainer
+from fluffle.worker.engines.torch.trainer import TorchTrainer
 from fluffle.worker.tasks.per_client_metrics import Indices
 from fluffle.worker.tasks.registry import users_code
 from fluffle.worker.tasks.torch.task import TorchTask, has_collate, loaded_part, loading_of
@@ -38,7 +38,7 @@ from fluffle.worker.torch_internals import has_hooks
 from fluffle.worker.training.algorithms.base import Given
 from fluffle.worker.training.dp_sgd.checks import changed_weight, one_class, unsupported
 from fluffle.worker.training.dp_sgd.trainer import BLANK, NORM_MARGIN, DpSgdTrainer, made_up
-from fluffle.worker.training.interface import Job, TrainingResult
+from fluffle.worker.training.interface import Job, Stop, TrainingResult
 from fluffle.worker.training.seeds import Purpose
 
 
@@ -138,7 +138,7 @@ class TorchDpSgdTrainer(DpSgdTrainer, TorchTrainer):
         return _made_up_batch(self._examples.take(last))
 
     def _train(
-        self, job: Job, stop: Stop, whole: Tensors, given: Given, purpose: Purpose
+        self, job: Job, stop: Stop | None, whole: Tensors, given: Given, purpose: Purpose
     ) -> TrainingResult:
         whole = self._checked(whole)
         self._context = self._contexts(whole, given, {})(AlgorithmCalls(self._as_stated, 0))

@@ -1,5 +1,7 @@
 """The PyTorch engine as the registry knows it."""
 
+from __future__ import annotations
+
 from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path

@@ -22,6 +22,7 @@ from fluffle.worker.engines.torch.contract.resolution import resolve_task
 from fluffle.worker.engines.torch.data.batches import TorchBatch, TorchBatches
 from fluffle.worker.engines.torch.data.sampling import EpochSampler
 from fluffle.worker.engines.torch.device.error_hints import explain_gpu_errors
+from fluffle.worker.engines.torch.device.row_device import TorchDevice, on_device, row_with_measures
 from fluffle.worker.engines.torch.device.selection import device, on_one_core, use_one_core
 from fluffle.worker.engines.torch.device.task_tensors import move_members
 from fluffle.worker.engines.torch.device.transfers import arrays_of, tensors_on
@@ -48,15 +49,15 @@ from fluffle.worker.tasks.torch.task import TorchTask, loaded_part, loading_of
 from fluffle.worker.training.algorithms.base import Algorithm, Context, Given, OfBatch, check_shape
 from fluffle.worker.training.algorithms.registry import algorithms_code
 from fluffle.worker.training.confusion_matrix import confusion_counts
-from fluffle.worker.training.interface import Job, TrainingResult
+from fluffle.worker.training.interface import Job, Stop, TrainingResult
 from fluffle.worker.training.interrupt import TrainingStopped
 from fluffle.worker.training.message_size import check_message_size
 from fluffle.worker.training.model_trainer import ModelTrainer, batches_of
 from fluffle.worker.training.progress import Steps, count_steps
+from fluffle.worker.training.rows import RowMaker
 from fluffle.worker.training.seeds import Purpose
 from fluffle.worker.type_aliases import Gradient
 
-Stop = Callable[[], bool] | None
 ContextOf = Callable[[AlgorithmCalls], Context]
 
 
@@ -80,6 +81,9 @@ class TorchTrainer(ModelTrainer):
         self.metrics = self._as_stated.metrics
         self._travel = self.weights.travel
         self._parameters = self.weights.parameters
+        self._spec = self.weights.spec
+        if device().type == "cuda":  # MPS lacks float64, and shares its memory with the host
+            self._row_device = TorchDevice()
         check_message_size(spec(self.initial()), lambda: self.weights.keys, self._copies)
         # The trainable weights come first.
         named = dict(zip(self.weights.keys.values(), self._parameters, strict=False))
@@ -96,7 +100,7 @@ class TorchTrainer(ModelTrainer):
         return self.weights.travel.initial()
 
     @explain_gpu_errors()
-    def train(self, base: Tensors, job: Job, stop: Stop = None) -> TrainingResult:
+    def train(self, base: Tensors, job: Job, stop: Stop | None = None) -> TrainingResult:
         """As ``LocalTrainer.train``. ``stop`` is called before each batch.
 
         Raises: ValueError if ``base`` does not fit the model, or the client is unknown or has no
@@ -145,7 +149,7 @@ class TorchTrainer(ModelTrainer):
         return self._probes[part, training]
 
     def _train(
-        self, job: Job, stop: Stop, whole: Tensors, given: Given, purpose: Purpose
+        self, job: Job, stop: Stop | None, whole: Tensors, given: Given, purpose: Purpose
     ) -> TrainingResult:
         """Run one local training of the whole model. ``purpose`` selects its random numbers."""
         # A short turn cannot afford to skip steps until the scale fits, and a scale that survived
@@ -171,7 +175,7 @@ class TorchTrainer(ModelTrainer):
         return trained
 
     def _run_epochs(
-        self, job: Job, stop: Stop, whole: Tensors, given: Given, purpose: Purpose
+        self, job: Job, stop: Stop | None, whole: Tensors, given: Given, purpose: Purpose
     ) -> TrainingResult:
         whole = self._checked(whole)
         indices = self._indices_of(job.client)
@@ -181,6 +185,8 @@ class TorchTrainer(ModelTrainer):
         context_of = self._contexts(whole, given, sums)
         epochs: list[Indices] = []
         meter = MetricMeter(probe.objective, self.metrics.of_training)
+        rows = self._row_maker([job], purpose) if not self._optimizer.skips_steps else None
+        base = self.weights.keep_on_gpu(whole) if rows else {}
         with temporary_seed(int(rng.integers(2**63))), torch.enable_grad(), users_code(self.task):
             self.weights.prepare(whole, training=True)
             with count_steps(Steps()) as steps:
@@ -197,7 +203,8 @@ class TorchTrainer(ModelTrainer):
         self.weights.check_frozen()
         state = self._optimizer.kept(purpose)
         added = {name: view_of(total) for name, total in sums.items()}
-        tensors = self.weights.read()
+        row = self._as_row(rows, base, whole, job) if rows else {}
+        tensors = self.weights.read(row)
         if not math.isfinite(metrics.get("loss", 0.0)) or first_non_finite(self._outward(tensors)):
             self._check_inputs("dataset", indices, {"loss": math.nan})
             self._check_items(probe, indices)
@@ -205,6 +212,21 @@ class TorchTrainer(ModelTrainer):
                 self._check_batches(probe, epochs)
             self._optimizer.check_epsilon()
         return TrainingResult(tensors, len(indices), metrics, state=state, sums=added)
+
+    def _as_row(
+        self, rows: RowMaker, base: Mapping[str, torch.Tensor], whole: Tensors, job: Job
+    ) -> Tensors:
+        """As ``RowMaker.arrays``, for the model as it is now."""
+        trained, first = (
+            [one[name] for name in rows.names] for one in (self.weights.changing(), base)
+        )
+        values, measures = row_with_measures(trained, first, self._places, job.row == "delta")
+        return rows.arrays(values, view_of(measures), whole, job)
+
+    @cached_property
+    def _places(self) -> torch.Tensor:
+        assert self._rows is not None
+        return on_device(self._rows.layout.places)
 
     def _measure_or_raise(self, whole: Any, part: str, indices: Indices) -> dict[str, float]:
         metrics = super()._measure_or_raise(whole, part, indices)

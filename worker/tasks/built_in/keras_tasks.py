@@ -1,5 +1,7 @@
 """Fluffle's own Keras tasks on data sets that are fetched once into the cache, such as MNIST."""
 
+from __future__ import annotations
+
 from abc import abstractmethod
 from functools import cache
 from types import ModuleType

@@ -1,5 +1,7 @@
 """Synthetic(alpha, beta): Li et al. 2020 (FedProx, arXiv 1812.06127), section 5.1."""
 
+from __future__ import annotations
+
 from functools import cached_property
 from types import ModuleType
 from typing import TYPE_CHECKING, Any, Self

@@ -1,5 +1,7 @@
 """Fluffle's own tasks for PyTorch. This module imports PyTorch only inside methods."""
 
+from __future__ import annotations
+
 from typing import TYPE_CHECKING, Any, ClassVar
 
 from numpy.typing import NDArray

@@ -4,6 +4,8 @@ Keras chooses by shapes alone. It takes several yes-or-no labels for one one-hot
 logits with 0.5.
 """
 
+from __future__ import annotations
+
 from contextlib import suppress
 from typing import TYPE_CHECKING
 

@@ -1,5 +1,7 @@
 """Copies Keras models, and finds the batch sizes that they accept."""
 
+from __future__ import annotations
+
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager

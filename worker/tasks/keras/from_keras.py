@@ -1,5 +1,7 @@
 """``keras_task``: makes a task from a Keras model and the data of a script."""
 
+from __future__ import annotations
+
 import inspect
 import sys
 from collections.abc import Callable, Mapping, Sequence

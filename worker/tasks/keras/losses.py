@@ -1,5 +1,7 @@
 """Compiles a model with its task's loss and metrics, which are Keras objects or their names."""
 
+from __future__ import annotations
+
 import copy
 import inspect
 import re

@@ -1,5 +1,7 @@
 """Pairs each output of a Keras model with its loss and its targets, as ``fit`` does."""
 
+from __future__ import annotations
+
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, NamedTuple

@@ -1,5 +1,7 @@
 """Copies a user's module, and lets the task's functions use the model of one trainer."""
 
+from __future__ import annotations
+
 import copy
 from itertools import chain
 from types import FunctionType, MethodType

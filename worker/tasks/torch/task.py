@@ -3,6 +3,8 @@
 This module imports PyTorch only inside methods, so every process can import it.
 """
 
+from __future__ import annotations
+
 import importlib.util
 import inspect
 import sys

@@ -35,6 +35,8 @@ With a ``TorchTask``, the methods get an ``nn.Module`` and PyTorch's tensors, an
 compiled. If an algorithm sets ``engines``, they must then include "torch".
 """
 
+from __future__ import annotations
+
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, ClassVar, Literal, NamedTuple

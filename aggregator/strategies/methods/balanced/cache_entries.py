@@ -18,9 +18,9 @@ from fluffle.aggregator.disk_space import Disk
 from fluffle.aggregator.mapped_tensors import release_pages, spill_to_disk
 from fluffle.aggregator.strategies.arithmetic.state_operations import entry_of, is_exact
 from fluffle.aggregator.strategies.arithmetic.summation import Sum, blocks, cast_like
-from fluffle.aggregator.strategies.arithmetic.trajectory import WATCHED_VALUES
 from fluffle.aggregator.strategies.base import State
 from fluffle.schemas import ClientUpdate, Tensors
+from fluffle.schemas.rows import WATCHED_VALUES
 from fluffle.schemas.tensors import Array, model_groups
 
 #: The size of an entry's two samples.

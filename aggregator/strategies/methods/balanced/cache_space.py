@@ -7,6 +7,7 @@ from fluffle.aggregator.disk_space import Disk
 from fluffle.aggregator.strategies.methods.balanced.cache_entries import SAMPLE_BYTES
 from fluffle.base.sizes import MB, human_bytes
 from fluffle.schemas import Tensors
+from fluffle.schemas.rows import row_of
 
 #: The default of ``max_cache_mb``, and how many deltas may exceed it if the disk has room for them.
 CACHE_MB = 1000.0
@@ -29,6 +30,13 @@ class CacheSpace:
             return self.max_cache_bytes // size
         room = 0 if self.disk is None or self.disk.is_replicated else self.disk.room(size)
         return max(round(MB * CACHE_MB) // size, min(FEW_CLIENTS, room))
+
+    def disk_for(self, update: Tensors) -> Disk | None:
+        """Returns where a large update is kept. None: it stays where it is."""
+        if self.disk is None or row_of(update):
+            return None
+        fits = 2 * self.clients * _entry_bytes(update) <= self.disk.memory_bytes
+        return None if fits else self.disk
 
     def obstacle(self, weights: Tensors) -> str | None:
         """Returns why the deltas of this model do not fit; None if they do."""

@@ -38,6 +38,7 @@ from fluffle.aggregator.expected_norm import STRAIGHT_LINE
 from fluffle.aggregator.mapped_tensors import release_pages
 from fluffle.aggregator.strategies.arithmetic.state_operations import is_non_trainable
 from fluffle.aggregator.strategies.arithmetic.summation import Sum, add_all_scaled, squared_norm
+from fluffle.aggregator.strategies.arithmetic.threads import map_in_threads
 from fluffle.aggregator.strategies.arithmetic.trajectory import dot, part_ahead, sample
 from fluffle.aggregator.strategies.base import State, model_of
 from fluffle.aggregator.strategies.methods.balanced.cache_entries import (
@@ -51,6 +52,7 @@ from fluffle.aggregator.strategies.methods.balanced.cache_entries import (
 )
 from fluffle.aggregator.strategies.methods.balanced.round_step import Mean, Round
 from fluffle.schemas import Tensors
+from fluffle.schemas.rows import row_of, sum_on_device
 from fluffle.schemas.tensors import Array
 
 UNUSUAL = 3.0
@@ -80,7 +82,11 @@ class LastDeltas:
         self._round = Round.of(state, (one.staleness for one in new.values()))
         self._number = self._round.numbers.round
         self._before = last_deltas(state)
-        self._changed = {e: self._entry_for(e, one) for e, one in new.items() if e not in gone}
+        staying = [entry for entry in new if entry not in gone]
+        on_host = sum(not row_of(new[entry].tensors) for entry in staying)
+        values = on_host * sum(array.size for array in self._model.values())
+        entries = map_in_threads(lambda e: self._entry_for(e, new[e]), staying, values)
+        self._changed = dict(zip(staying, entries, strict=True))
         self._unusual = self._set_unusual_aside()
         self._has_lost_site = any(self._before[e].facts.examples for e in gone & {*self._before})
         self._forget(gone)
@@ -102,12 +108,14 @@ class LastDeltas:
         shares = self._value_shares()
         _, heaviest = max(shares, key=lambda pair: pair[0])
         news = min(1.0, numbers.turnout / (1.0 if self._round.is_split else LEAST_DIVISOR))
+        summed = sum_on_device(terms, {})
         mean = Mean(
-            lambda key, part: _sum(terms, key, part),
+            lambda key, part: summed[key].reshape(-1)[part] if summed else _sum(terms, key, part),
             step,
             trust=weight * self._presence() * news * news,
             value=lambda key, part: _sum(shares, key, part),
             exact=heaviest.__getitem__,
+            terms=1 if summed else len(terms),
         )
         state = self._round.following(self._state, mean, rate, numbers)
         # Sites that have joined can make the entries too many. Those with the fewest examples go.
@@ -170,11 +178,12 @@ class LastDeltas:
 
     def _entry_for(self, entry: str, new: NewDelta) -> LastDelta:
         trained = (a for key, a in sorted(new.tensors.items()) if not is_non_trainable(key))
+        row = row_of(new.tensors)
         facts = DeltaFacts(
             examples=new.examples,
             round=self._number,
             lag=self._round.lag_of(new.staleness),
-            length=math.sqrt(math.fsum(map(squared_norm, trained))),
+            length=math.sqrt(row.square if row else math.fsum(map(squared_norm, trained))),
             earlier_length=self._before[entry].facts.length if entry in self._before else 0.0,
         )
         base = self._round.base_of(new.staleness)

@@ -38,7 +38,7 @@ from fluffle.aggregator.strategies.arithmetic.state_operations import (
     server_step,
     with_model,
 )
-from fluffle.aggregator.strategies.arithmetic.summation import Sum
+from fluffle.aggregator.strategies.arithmetic.summation import LONG_BLOCK, Sum
 from fluffle.aggregator.strategies.arithmetic.trajectory import Trajectory, dot, sample
 from fluffle.aggregator.strategies.base import State, model_of
 from fluffle.schemas import Tensors
@@ -108,6 +108,7 @@ class Mean(NamedTuple):
     #: As for ``server_step``.
     value: Callable[[str, slice], Sum] | None = None
     exact: Callable[[str], Array] | None = None
+    terms: int = 1
 
 
 @dataclass(frozen=True, slots=True)
@@ -212,7 +213,9 @@ class Round:
         )
         beta *= 0.0 if numbers.drops_momentum else mean.trust
         optimizer = _Nesterov(self.is_split, rate, beta, numbers.beta, self.is_new, mean.carried)
-        state = server_step(state, optimizer, mean.delta, mean.value, exact=mean.exact)
+        state = server_step(
+            state, optimizer, mean.delta, mean.value, LONG_BLOCK, mean.exact, mean.terms
+        )
         state[_NUMBERS] = np.array(astuple(replace(numbers, beta=beta, run=run, cosine=cosine)))
         state[_SAMPLES] = np.array([self.last_start, self.start, step])
         return state | self.trajectory.continued_to(model_of(state)).state

@@ -73,7 +73,7 @@ class Balanced(Plain, Summing):
         if not has_delta_cache(state):
             return add_to_sum(state, updates, self.by_examples)
         for update, staleness in updates:
-            state = add_new(state, update, staleness, self.disk)
+            state = add_new(state, update, staleness, self.space.disk_for(update.tensors))
         return state
 
     def step(self, state: State) -> State:

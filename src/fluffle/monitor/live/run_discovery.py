@@ -1,5 +1,7 @@
 """Finds what the live page can show: runs in folders, and federations on a broker."""
 
+from __future__ import annotations
+
 import os
 import threading
 import time

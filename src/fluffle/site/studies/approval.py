@@ -3,6 +3,8 @@
 All functions raise UserError. None runs a study's code.
 """
 
+from __future__ import annotations
+
 import time
 from collections import Counter
 from contextlib import suppress

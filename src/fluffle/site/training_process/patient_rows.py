@@ -1,5 +1,7 @@
 """Reads the declared columns for the table of patients. The service decides what leaves."""
 
+from __future__ import annotations
+
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 

@@ -19,11 +19,11 @@ from fluffle.site.training_process.protocol import (
     Trained,
 )
 from fluffle.site.training_process.task_proxy import TaskProxy
-from fluffle.worker.training.interface import ALL, Job, Scope, TrainingResult
+from fluffle.worker.training.interface import ALL, Job, LocalTrainer, Scope, TrainingResult
 
 
 @dataclass(frozen=True)
-class TrainerProxy:
+class TrainerProxy(LocalTrainer):
     """A ``LocalTrainer`` and a ``ScoringTrainer``. It raises the errors of ``TaskProxy``."""
 
     task: TaskProxy

@@ -12,6 +12,7 @@ import copy
 from collections import defaultdict
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager
+from functools import partial
 from itertools import chain
 from typing import Any, NamedTuple
 
@@ -28,14 +29,15 @@ from fluffle.worker.engines.torch.device import selection
 from fluffle.worker.engines.torch.device.error_hints import remedy_for
 from fluffle.worker.engines.torch.device.memory import free_unused, note_model
 from fluffle.worker.engines.torch.device.task_tensors import move_members
-from fluffle.worker.engines.torch.device.transfers import arrays_of, assign
+from fluffle.worker.engines.torch.device.transfers import arrays_of, assign, tensors_on
 from fluffle.worker.engines.torch.model.peft_adapters import replaced_keys
 from fluffle.worker.engines.torch.step.forward_and_loss import Objective
 from fluffle.worker.engines.torch.tensors import view_of
 from fluffle.worker.tasks.named_arrays import as_tensor, own_array, tensor_name
 from fluffle.worker.tasks.task import Task, model_function
 from fluffle.worker.tasks.torch.task import TorchTask, has_module
-from fluffle.worker.torch_internals import buffers_of
+from fluffle.worker.torch_internals import buffers_of, copy_to_each
+from fluffle.worker.training.tensor_cache import TensorCache
 from fluffle.worker.training.weight_selection import Group, WeightSelection, assign_groups
 
 _CPU = torch.device("cpu")
@@ -190,8 +192,13 @@ class ModuleWeights:
             for name, place in self._places.items()
             if self.groups[name] == "freeze" and isinstance(place.tensor, nn.Parameter)
         }
+        self._changing_names = [name for name in self._places if name not in self._constant]
+        self._bases = TensorCache(partial(_own_tensors, device, self._changing_names))
         #: The whole model at version 0.
         self.first = self.read()
+        for name in self._changing_names:
+            if self.groups[name] == "freeze":  # every base has it, and must be read-only to be kept
+                self.first[name].flags.writeable = False
         self.spec = spec(self.first)
         used = {name for key, name in self.names.items() if key not in unused}
         self.travel = WeightSelection(self.first, self.groups, unused=self.groups.keys() - used)
@@ -231,22 +238,31 @@ class ModuleWeights:
                     "torch.no_grad(), as for an averaged teacher."
                 )
 
-    def read(self) -> Tensors:
-        """Returns the whole model as it is now."""
-        changing = self._changing()
+    def read(self, row: Tensors | None = None) -> Tensors:
+        """Returns the whole model as it is now. row: tensors that need not be copied."""
+        row = row or {}
+        changing = {name: one for name, one in self.changing().items() if name not in row}
         arrays = map(as_tensor, changing, arrays_of([*changing.values()]), strict=True)
-        whole = self._constant | dict(zip(changing, arrays, strict=True))
+        whole = self._constant | row | dict(zip(changing, arrays, strict=True))
         return {name: whole[name] for name in self._places}
 
-    def _changing(self) -> dict[str, torch.Tensor]:
-        places = self._places.items()
-        return {name: place.tensor for name, place in places if name not in self._constant}
+    def keep_on_gpu(self, whole: Tensors) -> dict[str, torch.Tensor]:
+        """Returns the ``changing`` weights of this model as tensors, which ``load`` then uses."""
+        tensors = self._bases.make([whole[name] for name in self._changing_names])
+        return dict(zip(self._changing_names, tensors, strict=True))
+
+    def changing(self) -> dict[str, torch.Tensor]:
+        """Returns the model's tensors that a training may change."""
+        return {name: self._places[name].tensor for name in self._changing_names}
 
     def load(self, whole: Tensors) -> None:
         """Give the model these weights, and remove the traces of earlier batches."""
         self.forget_batches()
-        changing = self._changing()
-        assign([*changing.values()], [own_array(name, whole[name]) for name in changing])
+        changing = self.changing()
+        if (kept := self._bases.find([whole[name] for name in changing])) is not None:
+            copy_to_each([*changing.values()], kept)
+        else:
+            assign([*changing.values()], [own_array(name, whole[name]) for name in changing])
         for name, array in self._constant.items():
             if not (whole[name] is array or np.array_equal(whole[name], array)):
                 self._replace_frozen(name, whole[name])
@@ -329,6 +345,10 @@ class ModuleWeights:
                 parameter.requires_grad_(True)
             for place, value in zip(buffers, values, strict=True):
                 place.tensor.copy_(value)
+
+
+def _own_tensors(device: torch.device, names: list[str], arrays: list[Array]) -> list[torch.Tensor]:
+    return tensors_on(device, [*map(own_array, names, arrays, strict=True)])
 
 
 def _is_same(one: Any, other: Any) -> bool:

@@ -1,12 +1,11 @@
-"""Keeps base models as TensorFlow tensors, which all trainers of a process share.
+"""Keeps base models as an engine's tensors, so that each is copied to a GPU only once.
 
 At any time, clients train from only a few versions, and many clients use the same version.
 """
 
 import threading
 from collections import OrderedDict
-
-import tensorflow as tf
+from collections.abc import Callable
 
 from fluffle.base.sizes import MIB
 from fluffle.schemas.tensors import Array
@@ -22,7 +21,10 @@ class TensorCache:
     Thread-safe.
     """
 
-    def __init__(self, kept_bytes: int = KEPT_BYTES) -> None:
+    def __init__(
+        self, convert: Callable[[list[Array]], list[Tensor]], kept_bytes: int = KEPT_BYTES
+    ) -> None:
+        self._convert = convert
         self._limit = kept_bytes
         self._lock = threading.Lock()
         #: The tensors by the ids of the arrays from which they were made. Each entry also contains
@@ -52,10 +54,12 @@ class TensorCache:
         return array
 
     def make(self, arrays: list[Array]) -> list[Tensor]:
-        """Convert these arrays to tensors. The cache keeps the tensors only if the arrays are
+        """Returns these arrays as tensors. The cache keeps the tensors only if the arrays are
         read-only.
         """
-        tensors = [tf.convert_to_tensor(array) for array in arrays]
+        if (known := self.find(arrays)) is not None:
+            return known
+        tensors = self._convert(arrays)
         if any(array.flags.writeable for array in arrays):
             return tensors
         with self._lock:
