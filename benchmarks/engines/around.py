@@ -29,7 +29,7 @@ from fluffle.config.experiment_file import load_experiment
 from fluffle.schemas import Experiment
 from fluffle.simulation.virtual_run import VirtualRun
 from fluffle.worker.engines.runtime import configure
-from fluffle.worker.training.interface import Job, TrainingResult
+from fluffle.worker.training.interface import Job, LocalTrainer, TrainingResult
 
 ROOT = Path(__file__).parents[2]
 SHAPES = {
@@ -39,7 +39,7 @@ SHAPES = {
 FIRST = 10
 
 
-class Nothing:
+class Nothing(LocalTrainer):
     """A trainer that computes nothing: it returns prepared results."""
 
     def __init__(self, plan: Any, shapes: Any) -> None:

@@ -100,7 +100,9 @@ def test_who_is_abandoned_keeps_nobody_waiting(pool: Pool) -> None:
 
 
 def test_what_is_left_of_a_bundle_runs_in_a_step_of_its_old_size(pool: Pool) -> None:
-    bundles = Bundles(pool, jobs(lambda whats: [(what, len(whats)) for what in whats]), lanes=lambda: 4)
+    bundles = Bundles(
+        pool, jobs(lambda whats: [(what, len(whats)) for what in whats]), lanes=lambda: 4
+    )
     left, new = (bundles.submit(1, "key", name) for name in ("left", "new"))
     bundles.regroup([left], 3)
     assert [bundles.wait(left), bundles.wait(new)] == [("left", 3), ("new", 1)]

@@ -12,6 +12,7 @@ import os
 import re
 import shlex
 import subprocess
+from functools import cache, partial
 from pathlib import Path
 from typing import Any
 
@@ -26,6 +27,7 @@ from fluffle.worker.tasks.registry import load_task
 from fluffle.worker.training.interface import Job
 from tests.marks import nightly_case
 from tests.node import Node
+from tests.simulation.rows import KERAS, SITUATIONS, check_rows
 from tests.worker.engines.gpu_tasks import DTYPES, Images, Stream, Tokens, plan_of
 
 configure(2)
@@ -41,6 +43,7 @@ from fluffle.worker.engines.tensorflow.gpu_batches import (  # noqa: E402
     HostBatches,
     batches_for,
 )
+from fluffle.worker.engines.tensorflow.row_device import TensorFlowDevice  # noqa: E402
 from fluffle.worker.engines.tensorflow.streaming_trainer import StreamingTrainer  # noqa: E402
 from fluffle.worker.engines.tensorflow.trainer import TensorFlowTrainer  # noqa: E402
 from tests.worker.engines.played_gpu import (  # noqa: E402
@@ -156,6 +159,12 @@ def test_xla_trains_as_a_cpu_does_and_every_operation_has_a_kernel(
 
 
 @pytest.mark.nightly
+@pytest.mark.parametrize("name", ["sampled rounds", nightly_case("the default with late clients")])
+def test_updates_of_a_simulation_stay_on_the_gpu(name: str, tmp_path: Path) -> None:
+    trainers = cache(partial(TensorFlowTrainer, gpu=ROOMY))
+    check_rows(tmp_path / "runs", KERAS, SITUATIONS[name], TensorFlowDevice, trainers=trainers)
+
+
 def test_scaffolds_gradient_is_that_of_a_cpu() -> None:
     plan = plan_of(Images, {"training": {"optimizer": "sgd", "learning_rate": 0.1}})
     trainer = check_same(plan.model_copy(update={"asks": "control-variate-I"}), FULL)

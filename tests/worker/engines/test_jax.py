@@ -124,6 +124,16 @@ def test_runs_on_jax_do_not_import_tensorflow(outcomes: dict[str, Outcomes]) -> 
     assert outcomes["jax"]["imported"].tolist() == ["jax"]
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("check", ["lanes", "simulations", "memory"])
+def test_as_on_a_gpu(check: str, tmp_path: Path) -> None:
+    command = [sys.executable, "-m", "tests.worker.engines.jax_played_gpu", check, tmp_path]
+    environment = os.environ | ({} if check == "memory" else {"XLA_FLAGS": quick_flags()})
+    done = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True)
+    assert done.returncode == 0, done.stderr
+    assert ("The memory is too small for 48 clients" in done.stdout) == (check == "memory")
+
+
 def test_what_it_does_without_is_said() -> None:
     from fluffle.worker.engines.jax.support_checks import check_plan
 

@@ -20,6 +20,8 @@ using Names = std::set<std::string>;
 DeviceType kind = DeviceType::CUDA;
 // How often the host has waited for the GPU.
 std::atomic<long> waits;
+// The bytes that were copied to the GPU, and from it.
+std::atomic<long> uploaded, downloaded;
 // The bytes on the GPU, and the most that it takes. 0: no limit.
 std::atomic<long> held, limit;
 std::recursive_mutex one_at_a_time;
@@ -80,7 +82,7 @@ void add_tensors(const IValue& value, std::vector<Tensor>& found) {
 
 long bytes_of(const Tensor& tensor) { return tensor.numel() * tensor.element_size(); }
 
-// Refuses what a GPU refuses, and counts the waits.
+// Refuses what a GPU refuses, and counts the waits and the copied bytes.
 void check(const std::string& name, const std::vector<Tensor>& tensors, c10::ArrayRef<IValue> given,
            bool changes_first) {
   if (name == "copy_" && tensors[0].is_cpu() != tensors[1].is_cpu()) {
@@ -88,6 +90,7 @@ void check(const std::string& name, const std::vector<Tensor>& tensors, c10::Arr
     // Without non_blocking, PyTorch waits for the stream after each copy, in both directions.
     bool non_blocking = given[2].toBool();
     if (on_the_gpu.numel() && !non_blocking) ++waits;
+    (tensors[0].is_cpu() ? downloaded : uploaded) += on_the_gpu.nbytes();
     return;
   }
   for (size_t i = 0; i < tensors.size(); ++i) {
@@ -238,6 +241,8 @@ extern "C" void standin_start(int is_mps) {
 
 extern "C" void standin_wait() { ++waits; }
 extern "C" long standin_waits() { return waits; }
+extern "C" long standin_uploaded() { return uploaded; }
+extern "C" long standin_downloaded() { return downloaded; }
 extern "C" long standin_held() { return held; }
 extern "C" void standin_limit(long bytes) { limit = bytes; }
 extern "C" void standin_generator(c10::GeneratorImpl* given) {

@@ -12,6 +12,7 @@ from functools import cache
 def library() -> ctypes.CDLL:
     gpu = ctypes.CDLL(os.environ["STANDIN_LIBRARY"])
     gpu.standin_waits.restype = gpu.standin_held.restype = ctypes.c_long
+    gpu.standin_uploaded.restype = gpu.standin_downloaded.restype = ctypes.c_long
     gpu.standin_limit.argtypes = [ctypes.c_long]
     gpu.standin_generator.argtypes = [ctypes.c_void_p]
     return gpu
@@ -21,15 +22,19 @@ def library() -> ctypes.CDLL:
 class Counts:
     #: How often the host has waited until the GPU had done all earlier work.
     waits: int = 0
+    #: The bytes that were copied to the GPU, and from it.
+    uploaded: int = 0
+    downloaded: int = 0
 
 
 @contextmanager
 def counted() -> Iterator[Counts]:
     """Yields the counts of this context, which are set at its end."""
     counts = Counts()
-    before = library().standin_waits()
+    readers = {name: getattr(library(), f"standin_{name}") for name in vars(counts)}
+    before = {name: read() for name, read in readers.items()}
     yield counts
-    counts.waits = library().standin_waits() - before
+    vars(counts).update({name: read() - before[name] for name, read in readers.items()})
 
 
 def held() -> int:
