@@ -39,10 +39,9 @@ class TrainingTable(PlanTable):
     #: run's model; otherwise tensorflow. torch: trains a TorchTask. Default: torch for a
     #: TorchTask, otherwise tensorflow.
     engine: Literal[EngineName, "auto"] | None = None
-    #: jax, auto: the largest number of clients that train together in one step. Default: under the
-    #: virtual clock, up to 8 on a CPU and 256 on a GPU, if the model is small and all clients have
-    #: equally many examples; otherwise 1. On CPUs, clients never train together if the model has
-    #: convolutions.
+    #: jax, auto: the largest number of clients that train together in one step. A CPU trains them
+    #: one after the other, with the same result for any number. Default under the virtual clock: on
+    #: a GPU as many as fit into its memory, up to 256, and on a CPU up to 8. Otherwise 1.
     lanes: Annotated[
         Annotated[int, Field(ge=1, le=4096)] | None,
         OnlyWith("engine", (*ENGINES_WITH_LANES, "auto")),

@@ -28,6 +28,7 @@ from fluffle.worker.tasks.keras.clone import (
 )
 from fluffle.worker.tasks.keras.settings import Settings, apply_settings, settings_of
 from fluffle.worker.tasks.task import Task
+from fluffle.worker.tasks.torch.slices import SharedSlices
 
 if TYPE_CHECKING:
     import keras
@@ -57,6 +58,7 @@ def reducer_for(task: Task) -> Callable[[Any], Any]:
     given = getattr(task, "given_examples", {})
     #: For each layer and weight of a model that was pickled: the model, and the part's place.
     places: dict[int, tuple[keras.Model, int]] = {}
+    reduce_slice = SharedSlices()
 
     def reduced(value: Any) -> Any:
         if library := library_of(value):
@@ -68,6 +70,8 @@ def reducer_for(task: Task) -> Callable[[Any], Any]:
                 again = None if task.sorts_batches else lambda: value
                 arrays = batches_to_arrays(value, part, again)
                 return with_description, (*arrays, description_of(arrays))
+        if (sliced := reduce_slice(value)) is not NotImplemented:
+            return sliced
         keras = sys.modules.get("keras")
         if keras is None:
             return NotImplemented

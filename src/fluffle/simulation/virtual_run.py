@@ -153,12 +153,14 @@ class VirtualRun:
     def _populate(self, pool: Pool) -> None:
         """Make the clients and the evaluator, which use this pool."""
         coordinator = self.service.coordinator
-        takes_rows = coordinator is not None and coordinator.buffer.takes_rows
+        needs_values = self._experiment.aggregation.keep_updates or not is_built_in(
+            self._experiment
+        )
         trainings = Trainings(
             pool,
             self._states,
             measures=self._experiment.admission.norm_factor > 0,
-            takes_rows=takes_rows and not self._experiment.aggregation.keep_updates,
+            takes_rows=bool(coordinator and coordinator.buffer.takes_rows and not needs_values),
         )
         seed = self._experiment.experiment.seed
         self._clients = Clients(

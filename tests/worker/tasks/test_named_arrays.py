@@ -13,7 +13,7 @@ import fluffle as fl
 from fluffle.aggregator.coordinator.admission import is_model
 from fluffle.schemas import Plan
 from fluffle.worker.engines.arrays.trainer import ArrayTrainer
-from fluffle.worker.tasks.named_arrays import arrays_to_tensors, own_name, tensor_name
+from fluffle.worker.tasks.named_arrays import arrays_to_tensors, own_name, taken_arrays, tensor_name
 from fluffle.worker.tasks.running_statistics import statistics_in
 from fluffle.worker.training.interface import Job
 
@@ -165,3 +165,18 @@ def test_a_run_starts_from_the_tasks_own_names_or_from_an_earlier_model(tmp_path
     np.testing.assert_array_equal(third.model["mask"], MASK)
     with pytest.raises(fl.UserError, match="spread is missing in the file"):
         run(tmp_path / "fourth", task, initial={LONG: ONES, "mask": MASK})
+
+
+def test_only_an_array_that_nobody_else_has_is_taken_without_a_copy() -> None:
+    kept, viewed, twice = np.zeros(3), np.zeros(3), np.zeros(3)
+    view = viewed[:1]
+    values = {"kept": kept, "viewed": viewed, "view": kept[:], "a": twice, "b": twice}
+    values["own"] = np.zeros(3)
+    del viewed, twice
+    own = id(values["own"])
+    taken = taken_arrays(values, "train()")
+    assert id(taken["own"]) == own
+    kept += 1
+    view += 1
+    taken["a"] += 1
+    assert [name for name, array in taken.items() if array.any()] == ["a"]
