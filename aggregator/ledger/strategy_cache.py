@@ -3,7 +3,8 @@
 A version changes only a few entries, but all entries together are as large as one model for each
 client. So a version writes only the entries whose arrays the strategy has replaced. A user's
 strategy may also change them in place, so the hashes of its entries are compared. The version's
-transaction stores the names of the new files. A simulation writes them only with its checkpoints.
+transaction stores the names of the new files. A simulation writes those of a built-in strategy only
+with its checkpoints.
 
 A large delta of balanced is only in a file (``mapped``), which has a row of its own. The names in
 this file have no prefix. So the file to which an update was spilled on arrival serves first a saved

@@ -191,9 +191,10 @@ class Ledger(RunEntry):
         size = sum([array.nbytes for array in model.values()])
         sha256 = start_hashing(self._beside, partial(tensors_sha256, model), size)
         file = self.store.write("model", made.version, self.epoch, kept)
-        # A simulation continues only from its checkpoints, which call ``save_cache``.
-        is_real = self.meta.get("clock") != "virtual"
-        entries = self._cache.write_new(made.state, made.version, self.epoch) if is_real else {}
+        # A simulation continues only from its checkpoints, which call ``save_cache``. But users may
+        # want to read the last state of their own strategy.
+        can_wait = self.meta.get("clock") == "virtual" and not self._has_user_strategy
+        entries = {} if can_wait else self._cache.write_new(made.state, made.version, self.epoch)
         places = self._sync_archive()
         with self._transaction():
             self._add_records(made.records, sizes, places)
@@ -222,7 +223,7 @@ class Ledger(RunEntry):
                 [(made.version, version) for version in made.heard],
             )
             self._add_entries(entries)
-            if not is_real and any(key.startswith(PREFIX) for key in made.state):
+            if can_wait and any(key.startswith(PREFIX) for key in made.state):
                 self._set(**{HAS_CACHE: "1"})
             if self._has_user_strategy:
                 self._forget_deleted_entries()

@@ -58,7 +58,8 @@ NOT_SAVED = {
     "FailureHandler": "_liveness _site_means",
     "UpdateHandler": "_liveness",
     "RunScheduler": "wait _min_updates _rules _trigger _uses_trigger",
-    "Buffer": "expected _in_client_order _masked _quorum _strategy _summing _together",
+    "Buffer": "expected together_bytes _in_client_order _masked _quorum _strategy _summing"
+    " _update_bytes",
     "ConcurrentTurns": """_names_site_states _concurrency _experiment _once_per_buffer _run
         _max_trainings _selector""",
     "CohortTurns": """_names_site_states _concurrency _experiment _once_per_buffer _run

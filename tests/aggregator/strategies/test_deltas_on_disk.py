@@ -13,9 +13,9 @@ import numpy as np
 import psutil
 import pytest
 
-from fluffle.aggregator import mapped_tensors
+from fluffle.aggregator import mapped_tensors, service
 from fluffle.aggregator.disk_space import Disk
-from fluffle.aggregator.ledger.reader import LEDGER
+from fluffle.aggregator.ledger.reader import LEDGER, LedgerReader
 from fluffle.aggregator.ledger.view import open_ledger
 from fluffle.aggregator.strategies.methods.balanced import cache_space
 from fluffle.aggregator.strategies.methods.balanced import strategy as balanced
@@ -33,7 +33,7 @@ from fluffle.schemas import Experiment, UserError
 from fluffle.schemas.tensors import spec
 from tests.aggregator.scripted import MODEL
 from tests.aggregator.scripted_sites import SiteFederation
-from tests.simulation.stopping import TASK, experiment, record, start
+from tests.simulation.stopping import TASK, Crash, experiment, record, start
 
 ROOMY = Disk(Path("runs/first"), 1000 * GB, other_models=20)
 #: Its values need no memory.
@@ -191,6 +191,7 @@ def test_a_simulation_has_the_same_bytes_however_often_it_stops(tmp_path, monkey
     given = experiment(aggregation={"strategy": None}, participation={"concurrency": None})
     assert start(given, tmp_path / "memory").run() == "finished"
     monkeypatch.setattr(mapped_tensors, "LARGE_BYTES", 1)
+    monkeypatch.setattr(service, "_REMEMBERED_BYTES", 0)
     open_deltas = []
     while (virtual := start(given, tmp_path / "disk", events=30)).run() == "stopped":
         state = virtual.service.coordinator.buffer.state
@@ -198,6 +199,22 @@ def test_a_simulation_has_the_same_bytes_however_often_it_stops(tmp_path, monkey
     assert open_deltas
     assert all(map(mapped_tensors.is_mapped, open_deltas))
     assert record(tmp_path / "disk") == record(tmp_path / "memory")
+
+
+def test_a_simulation_writes_large_deltas_only_with_a_checkpoint(tmp_path, monkeypatch):
+    (tmp_path / "walk.py").write_text(TASK)
+    given = experiment(aggregation={"strategy": None}, participation={"concurrency": None})
+    start(given, tmp_path / "whole").run()
+    monkeypatch.setattr(mapped_tensors, "LARGE_BYTES", 1)
+    run = tmp_path / "parts"
+    with pytest.raises(Crash):
+        start(given, run, events=90, crashes=True).run()
+    assert {path.name.split("-")[0] for path in run.glob("weights/*")} == {"model"}
+    while start(given, run, events=30).run() == "stopped":
+        with closing(LedgerReader(run)) as ledger:
+            assert {path.name for path in run.glob("weights/cache_*")} == {*ledger.cache_files()}
+    assert [*run.glob("weights/cache_*")]
+    assert record(run) == record(tmp_path / "whole")
 
 
 @pytest.mark.nightly

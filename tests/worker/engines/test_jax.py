@@ -206,44 +206,13 @@ def test_of_those_that_share_a_step_one_fails_alone(outcomes: dict[str, Outcomes
     assert others == ["3", "3", "3"]
 
 
-LOSS_IN_A_HELPER = """
-import keras, numpy as np, fluffle as fl
-from fluffle.schemas.tables.task_and_partition import PartitionTable
-from fluffle.worker.engines.jax.support_checks import decides_alone
-
-class Penalised(keras.layers.Layer):
-    def __init__(self, adds):
-        super().__init__()
-        self.adds = adds
-
-    def penalise(self, x):
-        if self.adds:
-            self.add_loss(keras.ops.sum(x))
-
-    def call(self, x):
-        self.penalise(x)
-        return x
-
-class Rows(fl.Task):
-    def model(self): ...
-    def dataset(self):
-        return fl.Examples(np.ones((4, 3), "float32"), np.ones(4, "float32"))
-    test = dataset
-
-for adds in (False, True):
-    dense = keras.layers.Dense(1, kernel_regularizer="l2")
-    model = keras.Sequential([keras.Input((3,)), Penalised(adds), dense])
-    model.compile(loss="mse")
-    print(decides_alone(Rows(1, PartitionTable(), 0), model))
-"""
-
-
 @pytest.mark.slow
-def test_batches_are_not_padded_if_a_layer_adds_a_loss_through_a_method() -> None:
-    command = [sys.executable, "-c", LOSS_IN_A_HELPER]
-    environment = {**os.environ, "KERAS_BACKEND": "jax"}
-    said = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
-    assert said.stdout.split() == ["True", "False"], said.stderr
+def test_padding_changes_no_result() -> None:
+    command = [sys.executable, "-m", "tests.worker.engines.jax_padding"]
+    environment = os.environ | {"XLA_FLAGS": quick_flags()}
+    done = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True)
+    assert done.returncode == 0, done.stderr
+    assert done.stdout.splitlines() == ["plain", "own code for each example"]
 
 
 @pytest.mark.nightly

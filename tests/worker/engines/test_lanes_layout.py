@@ -7,7 +7,7 @@ from fluffle.worker.engines.jax.step_layout import (
     Shape,
     epoch_orders,
     layout,
-    round_up_steps,
+    round_up,
     shape_of,
 )
 
@@ -15,23 +15,26 @@ from fluffle.worker.engines.jax.step_layout import (
 @pytest.mark.parametrize(
     ("examples", "padded", "expected"),
     [
-        (60, True, Shape(2, 6, 10, 0, masked=False, skips=False)),
-        (64, True, Shape(2, 8, 10, 0, masked=True, skips=True)),  # seven batches
-        (64, False, Shape(2, 6, 10, 4, masked=False, skips=False)),
-        (5, True, Shape(2, 1, 6, 0, masked=True, skips=False)),
-        (5, False, Shape(2, 0, 1, 5, masked=False, skips=False)),
-        (10, True, Shape(2, 1, 10, 0, masked=False, skips=False)),
+        (60, True, Shape(2, 64, 10, 0, masked=True)),
+        (5, True, Shape(2, 64, 10, 0, masked=True)),
+        (641, True, Shape(2, 512, 10, 0, masked=True)),
+        (64, False, Shape(2, 64, 10, 4, masked=False)),
+        (5, False, Shape(2, 0, 1, 5, masked=False)),
     ],
 )
 def test_shapes(examples: int, padded: bool, expected: Shape) -> None:
     assert shape_of(examples, 2, 10, padded) == expected
 
 
-def test_steps_are_rounded_up_by_a_half_at_most() -> None:
+def test_sizes_are_rounded_up_by_a_half_at_most() -> None:
     steps = range(1, 2000)
-    assert all(n <= round_up_steps(n) <= max(n, 1.5 * n) for n in steps)
-    assert len({round_up_steps(n) for n in steps}) < 24
-    assert round_up_steps(0) == 0
+    assert all(n <= round_up(n) <= max(n, 1.5 * n) for n in steps)
+    assert len({round_up(n) for n in steps}) < 24
+
+
+def test_a_client_is_not_filled_up_to_a_far_larger_batch() -> None:
+    sizes = [shape_of(examples, 1, 2**30, padded=True).batch_size for examples in (1, 32, 90)]
+    assert sizes == [32, 32, 96]
 
 
 @pytest.mark.parametrize("examples", [1, 5, 10, 60, 64, 73])

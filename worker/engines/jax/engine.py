@@ -96,10 +96,12 @@ class JaxEngine(KerasEngine):
             return self._for_slots.of(plan, load_task(plan))
 
     def _new_bundling_trainer(self, plan: Plan) -> BundlingTrainer:
+        from fluffle.worker.engines.jax.lanes import on_cpu
+
         trainer = self._trainer.of(plan, load_task(plan))
         trainer.fills_lanes = True
         # While a GPU computes one bundle, the results of another one are copied to the host.
-        return BundlingTrainer(trainer, at_once=2 if self.gpu_name() else cores())
+        return BundlingTrainer(trainer, at_once=cores() if on_cpu() else 2)
 
 
 def _new_trainer(plan: Plan) -> JaxTrainer:

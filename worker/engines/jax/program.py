@@ -77,7 +77,7 @@ class Program:
         stages: the stages of a turn, in order.
         """
         self._model = model
-        self._parameters = list(parameters)
+        self.parameters = list(parameters)
         self._others = list(others)
         self._preprocess = preprocess
         self._algorithm = algorithm
@@ -86,7 +86,7 @@ class Program:
         self._optimizer = optimizer = make_keras_optimizer(table)
         #: For each of the optimizer's variables that starts as a copy of a parameter, the position
         #: of this parameter.
-        self._copies = build(optimizer, self._parameters)
+        self._copies = build(optimizer, self.parameters)
         self._metrics = list(model.metrics_variables)
         model.reset_metrics()
         self._zero = [jnp.asarray(v.value) for v in self._metrics]
@@ -195,9 +195,14 @@ class Program:
 
         return measure
 
+    def of_batch(self, weights: Values, others: Values, taken: StepExamples, training: bool) -> Any:
+        """Returns the task's loss of one batch, and what the metrics have counted."""
+        loss, (_, metrics, *_) = self._loss(training, None, weights, others, self._zero, taken)
+        return loss, metrics
+
     def _parted(self, whole: Values, others: Values) -> tuple[Values, Values]:
         """Returns the trained weights, and all other variables."""
-        cut = len(self._parameters)
+        cut = len(self.parameters)
         return whole[:cut], [*whole[cut:], *others]
 
     def _restore_frozen(self, stage: Stage, before: Carry, after: Carry) -> Carry:
@@ -206,7 +211,7 @@ class Program:
         """
         if not stage.still:
             return after
-        cut = len(self._parameters)
+        cut = len(self.parameters)
         pairs = enumerate(zip(before.weights, after.weights, strict=True))
         weights = [old if i in stage.still else new for i, (old, new) in pairs]
         pairs = enumerate(zip(before.others, after.others, strict=True), cut)
@@ -219,11 +224,11 @@ class Program:
         """
         if not self._optimizer.use_ema:
             return weights
-        held = [*zip(self._parameters, weights, strict=True)]
+        held = [*zip(self.parameters, weights, strict=True)]
         held += zip(self._optimizer.variables, slots, strict=True)
         with keras.StatelessScope(state_mapping=held) as scope:
-            self._optimizer.finalize_variable_values(self._parameters)
-        return [scope.get_current_value(v) for v in self._parameters]
+            self._optimizer.finalize_variable_values(self.parameters)
+        return [scope.get_current_value(v) for v in self.parameters]
 
     def _step(
         self, stage: Stage, asked: Any, measured: Any, carry: Carry, taken: StepExamples, rate: Any
@@ -237,7 +242,7 @@ class Program:
         )
         gradients: Sequence[Any] = [None if i in stage.still else g for i, g in enumerate(found)]
         context = self._context(taken.mask, *asked)
-        held = [*zip(self._parameters, carry.weights, strict=True)]
+        held = [*zip(self.parameters, carry.weights, strict=True)]
         with keras.StatelessScope(state_mapping=held), algorithms_code(self._algorithm):
             gradients = self._algorithm.gradients(gradients, context)
         slots = [*carry.slots]
@@ -313,7 +318,7 @@ class Program:
             # masked examples get weight 0, and all other examples get a weight above 1.
             scale = mask * (mask.shape[0] / jnp.maximum(count, 1)).astype(jnp.float32)
             of_loss = scale if of_loss is None else of_loss * scale
-        held = [*zip(self._parameters, weights, strict=True)]
+        held = [*zip(self.parameters, weights, strict=True)]
         held += zip(self._others, others, strict=True)
         held += zip(self._metrics, metrics, strict=True)
         clear_losses(self._model)  # remove losses of an earlier trace
@@ -362,7 +367,7 @@ class Program:
             return loss
 
         return Context(
-            self._parameters,
+            self.parameters,
             loss_of,
             predict=lambda batch: self._model(self._preprocess(batch.x), training=training),
             preprocess=self._preprocess,

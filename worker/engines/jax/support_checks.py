@@ -1,25 +1,18 @@
-"""Checks before a run whether the JAX engine supports the plan and the model. Also decides whether
-batches may be padded.
+"""Checks before a run whether the JAX engine supports the plan and the model, and chooses how many
+clients train together.
 """
 
 import math
-from contextlib import suppress
-from typing import Any
 
 import jax
 import keras
 
 from fluffle.schemas import Plan, UserError
-from fluffle.worker.data.nested_arrays import map_structure
 from fluffle.worker.keras_internals import layers_of
 from fluffle.worker.tasks.array_task import ArrayTask
-from fluffle.worker.tasks.keras.losses import ignores_class
-from fluffle.worker.tasks.task import StreamedTask, Task, examples_of
+from fluffle.worker.tasks.task import StreamedTask, Task
 from fluffle.worker.training.algorithms.base import Algorithm
-from fluffle.worker.training.keras.building import BUILDING
-from fluffle.worker.training.keras.local_state import recurrent_states
 from fluffle.worker.training.keras.variables import overrides_method, tables_of
-from fluffle.worker.type_aliases import Nested, Tensor
 
 _ENGINE = "training.engine = 'jax'"
 _INSTEAD = "remove training.engine to use TensorFlow"
@@ -124,52 +117,3 @@ def is_slower(model: keras.Model) -> bool:
 
 def _convolves(model: keras.Model) -> bool:
     return any("Conv" in type(layer).__name__ for layer in layers_of(model))
-
-
-def decides_alone(task: Task, model: keras.Model) -> bool:
-    """Returns whether each example's part of the loss depends only on this example. Batches may be
-    padded only if the result is True.
-
-    The answer is False if the examples of a batch affect each other, for example through batch
-    statistics, states or masks. The answer is also False if layers add losses, or if the loss is
-    not a mean over the batch. The answer is also False for a model with several outputs, because
-    Keras multiplies each output's loss by a weight that depends on the size of the batch.
-    """
-    if model.non_trainable_weights or recurrent_states(model):
-        return False
-    if overrides_method(model, "compute_loss") or overrides_method(model, "compute_metrics"):
-        return False  # these may ignore the weights that hide the padding
-    if len(getattr(model, "outputs", None) or (0,)) > 1:
-        return False
-    for layer in layers_of(model):
-        masks = getattr(layer, "mask_zero", False) or isinstance(layer, keras.layers.Masking)
-        if masks or getattr(layer, "activity_regularizer", None) is not None:
-            return False
-    are_means = all(_is_mean(loss) for loss in keras.tree.flatten(model.loss))
-    return are_means and not _adds_losses(task, model)
-
-
-def _adds_losses(task: Task, model: keras.Model) -> bool:
-    """Returns whether a layer calls ``add_loss`` in a traced trial, which computes nothing."""
-    if all(type(layer).__module__.startswith("keras.") for layer in (model, *layers_of(model))):
-        return False
-
-    def losses(trained: list[Tensor], others: list[Tensor], x: Nested) -> Any:
-        inputs = task.preprocess(x)
-        return model.stateless_call(trained, others, inputs, training=True, return_losses=True)[2]
-
-    trained = [variable.value for variable in model.trainable_variables]
-    others = [variable.value for variable in model.non_trainable_variables]
-    penalties = sum(weight.regularizer is not None for weight in model.trainable_weights)
-    for part in ("dataset", "test"):  # an evaluator may only have test examples
-        with suppress(Exception), BUILDING:  # a training reports the errors of the task
-            x = map_structure(lambda array: array[:2], examples_of(task, part).x)
-            return len(jax.eval_shape(losses, trained, others, x)) > penalties
-    return True
-
-
-def _is_mean(loss: Any) -> bool:
-    """Returns whether the loss divides by the examples. With ``ignore_class``, it does not."""
-    if not isinstance(loss, keras.losses.Loss):
-        return True
-    return loss.reduction == "sum_over_batch_size" and not ignores_class(loss)

@@ -27,6 +27,7 @@ from fluffle.worker.engines.gpu_faults import memory_error
 from fluffle.worker.engines.jax.algorithm_calls import Kind, call_per_lane
 from fluffle.worker.engines.jax.examples import JaxExamples
 from fluffle.worker.engines.jax.lanes import on_cpu
+from fluffle.worker.engines.jax.padding import may_pad
 from fluffle.worker.engines.jax.program import Program
 from fluffle.worker.engines.jax.program_cache import ProgramCache
 from fluffle.worker.engines.jax.random_inputs import RandomInputs
@@ -46,7 +47,6 @@ from fluffle.worker.engines.jax.support_checks import (
     check_supported,
     check_task,
     convolves_on_cpu,
-    decides_alone,
     default_lanes,
 )
 from fluffle.worker.tasks.keras.losses import compile_model
@@ -87,11 +87,6 @@ class JaxTrainer(KerasTrainer):
         self._values = len(values)
         self._others = [*values, *self._generators, *carried]
         self._carried = [np.zeros(v.shape, v.dtype) for v in carried]
-        own_loss = type(self._algorithm).loss is not Algorithm.loss
-        may_pad = self._whole is None and not (own_loss or self._micro)
-        self._padded = may_pad and decides_alone(self.task, self._model)
-        dtypes = [v.dtype for v in self._generators]
-        self._drawing = RandomInputs(plan.training, dtypes, self._whole, self._padded)
         self._examples = JaxExamples(self.task, room)
         self._compiled = ProgramCache(self._program)
         self._bases = TensorCache(jax.device_put)
@@ -103,6 +98,19 @@ class JaxTrainer(KerasTrainer):
     def _compile(self) -> None:
         check_supported(self._model)
         compile_model(self.task, self._model, weighted=True)
+
+    @cached_property
+    def _padded(self) -> bool:
+        """Whether short batches are filled up with masked examples."""
+        if self._whole or self._micro or type(self._algorithm).loss is not Algorithm.loss:
+            return False
+        data = self._examples.on_host("dataset")
+        return may_pad(self._model, self._compiled.program, data, self._first_seeds)
+
+    @cached_property
+    def _drawing(self) -> RandomInputs:
+        dtypes = [generator.dtype for generator in self._generators]
+        return RandomInputs(self.plan.training, dtypes, self._whole, self._padded)
 
     # ---- training
 
