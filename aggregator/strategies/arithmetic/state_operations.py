@@ -345,7 +345,7 @@ def server_step(
             following[name] = np.empty(state[name].shape, state[name].dtype)
         parts = blocks(model.size) if block is None else blocks(model.size, block)
         slices += [(key, part) for part in parts]
-    map_in_threads(step, slices, terms * sum(part.stop - part.start for _, part in slices))
+    map_in_threads(step, slices, [part.stop - part.start for _, part in slices], terms)
     return following
 
 

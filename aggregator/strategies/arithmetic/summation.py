@@ -53,8 +53,9 @@ def add_to_each(sums: Sequence[tuple[Sum, Sequence[tuple[float, Array]]]]) -> No
         assert total.flags.c_contiguous  # otherwise, reshape makes a copy, and the sum is lost
         flat = [(weight, values.reshape(-1)) for weight, values in rows]
         work += [(total.reshape(-1), flat, part) for part in blocks(total.size, LONG_BLOCK)]
-    values = sum(total.size * len(rows) for total, rows in sums)
-    map_in_threads(lambda block: _add_block(*block), work, values)
+    sizes = [part.stop - part.start for _, _, part in work]
+    times = max((len(rows) for _, rows in sums), default=0)
+    map_in_threads(lambda block: _add_block(*block), work, sizes, times)
 
 
 def _add_block(total: Sum, rows: Sequence[tuple[float, Array]], part: slice) -> None:

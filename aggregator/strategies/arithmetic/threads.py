@@ -8,20 +8,22 @@ from contextvars import copy_context
 
 from fluffle.base.cores import cores
 
-#: With fewer values in all, or in an average item, threads cost more than they save.
+#: With fewer values in all, or in an average array, threads mostly wait for the interpreter lock.
 _ALL_VALUES = 2**22
-_VALUES_OF_ITEM = 2**15
+_VALUES_OF_ARRAY = 2**16
 #: The memory is too slow for more threads.
 _MOST_THREADS = 8
 
 
-def map_in_threads[T, R](function: Callable[[T], R], items: Sequence[T], values: int) -> list[R]:
+def map_in_threads[T, R](
+    function: Callable[[T], R], items: Sequence[T], sizes: Sequence[int], times: int
+) -> list[R]:
     """Returns the function's result for each item. The calls must not depend on each other.
 
-    values: how many numbers all calls read together.
+    sizes, times: together, the calls read arrays of these sizes so many times.
     """
-    is_large = len(items) > 1 and values >= max(_ALL_VALUES, _VALUES_OF_ITEM * len(items))
-    threads = min(cores(), _MOST_THREADS, len(items)) if is_large else 1
+    is_large = sum(sizes) * times >= _ALL_VALUES and sum(sizes) >= _VALUES_OF_ARRAY * len(sizes)
+    threads = min(cores(), _MOST_THREADS, len(items)) if is_large and len(items) > 1 else 1
     if threads < 2:
         return [*map(function, items)]
     with ThreadPoolExecutor(threads, "arithmetic") as pool:

@@ -84,8 +84,8 @@ class LastDeltas:
         self._before = last_deltas(state)
         staying = [entry for entry in new if entry not in gone]
         on_host = sum(not row_of(new[entry].tensors) for entry in staying)
-        values = on_host * sum(array.size for array in self._model.values())
-        entries = map_in_threads(lambda e: self._entry_for(e, new[e]), staying, values)
+        sizes = [array.size for array in self._model.values()]
+        entries = map_in_threads(lambda e: self._entry_for(e, new[e]), staying, sizes, on_host)
         self._changed = dict(zip(staying, entries, strict=True))
         self._unusual = self._set_unusual_aside()
         self._has_lost_site = any(self._before[e].facts.examples for e in gone & {*self._before})
