@@ -127,7 +127,7 @@ def is_bounded(array: Array) -> bool:
 def first_non_finite(tensors: Mapping[str, Array]) -> str | None:
     """Returns the name of the first tensor with NaN or infinity; None if there is none."""
     # Anything but an array is a part of a row (``schemas.rows``), which is known to be finite.
-    arrays = ((k, a) for k, a in tensors.items() if isinstance(a, np.ndarray | np.generic))
+    arrays = ((k, a) for k, a in tensors.items() if isinstance(a, (np.ndarray, np.generic)))
     return next((k for k, a in arrays if is_float(a) and not np.isfinite(a).all()), None)
 
 

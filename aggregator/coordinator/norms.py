@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from fluffle.aggregator.strategies.arithmetic.summation import blocks, squared_norm
+from fluffle.aggregator.strategies.arithmetic.summation import squared_norm
 from fluffle.schemas import Tensors
 from fluffle.schemas.rows import row_of
 from fluffle.schemas.tensors import Array, is_bounded, is_float
@@ -97,13 +97,15 @@ def _squared(values: Array, base: Array | None) -> float:
     flat: NDArray[Any] = values.ravel()
     other: NDArray[Any] | None = None if base is None else base.ravel()
     total = 0.0
-    for part in blocks(flat.size, _AT_ONCE):
-        numbers = flat[part] if other is None else flat[part] - other[part]
-        whole = numbers.size - numbers.size % _BLOCK
-        rows, rest = numbers[:whole].reshape(-1, 1, _BLOCK), numbers[whole:]
-        for square in (rows @ rows.transpose(0, 2, 1)).reshape(-1).tolist() if whole else ():
+    while flat.size >= _BLOCK:
+        count = min(_AT_ONCE, flat.size - flat.size % _BLOCK)
+        numbers = flat[:count] if other is None else flat[:count] - other[:count]
+        rows = numbers.reshape(-1, 1, _BLOCK)
+        for square in (rows @ rows.transpose(0, 2, 1)).reshape(-1).tolist():
             total += square  # sum() would round differently
-        total += float(rest.dot(rest))
+        flat, other = flat[count:], None if other is None else other[count:]
+    rest = flat if other is None else flat - other
+    total += float(rest.dot(rest))
     # The square can overflow float32 although the length itself is valid.
     return total if isfinite(total) else squared_norm(values, base)
 

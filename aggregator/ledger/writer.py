@@ -97,6 +97,7 @@ class Ledger(RunEntry):
         self._every_updates = 0
         self._is_endless = False
         self._has_user_strategy = False
+        self._cache_can_wait = False
         self._older: RollbackVersions | None = None
         #: Rejected messages with a row, by reason and sender; None until these messages have been
         #: counted.
@@ -120,6 +121,9 @@ class Ledger(RunEntry):
         self._every_updates = experiment.evaluation.every_updates
         self._is_endless = experiment.experiment.is_endless
         self._has_user_strategy = self._cache.compares_values = not is_built_in(experiment)
+        # A simulation continues only from its checkpoints, which call ``save_cache``. But users may
+        # want to read the last state of their own strategy.
+        self._cache_can_wait = self.meta.get("clock") == "virtual" and not self._has_user_strategy
         if keeps_older_versions(experiment):
             self._older = RollbackVersions(self, replicated=self._replica is not None)
         if experiment.aggregation.keep_updates:
@@ -191,9 +195,7 @@ class Ledger(RunEntry):
         size = sum([array.nbytes for array in model.values()])
         sha256 = start_hashing(self._beside, partial(tensors_sha256, model), size)
         file = self.store.write("model", made.version, self.epoch, kept)
-        # A simulation continues only from its checkpoints, which call ``save_cache``. But users may
-        # want to read the last state of their own strategy.
-        can_wait = self.meta.get("clock") == "virtual" and not self._has_user_strategy
+        can_wait = self._cache_can_wait
         entries = {} if can_wait else self._cache.write_new(made.state, made.version, self.epoch)
         places = self._sync_archive()
         with self._transaction():

@@ -37,6 +37,7 @@ NOT_SAVED = {
     "Intake": "_asked _deliveries _knows_model _largest _normal _port _resumes _senders",
     "Ledger": """durable epoch folder store _beside _cache _closed _db _entered _every_updates
         _has_rejected _has_user_strategy _new_states _older _on_locked _rejections _replica
+        _cache_can_wait
         _is_endless _leader_file""",
     "Archive": "_durable _epoch _file _folder _segments _size",
     "Coordinator": "why_not_from_sites experiment run plan plugins liveness roster rest",

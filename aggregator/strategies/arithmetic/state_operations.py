@@ -130,13 +130,16 @@ def add_all_to_buffer(state: State, rows: Sequence[tuple[float, float, Tensors]]
     """
     model = without_received(model_of(state))
     exact = [key for key, array in model.items() if is_exact(key, array)]
-    summed = sum_on_device([(weight, tensors) for weight, _, tensors in rows], sums_of(state))
+    of_trained = [(weight, tensors) for weight, _, tensors in rows]
+    of_values = [(weight, tensors) for _, weight, tensors in rows]
+    summed = sum_on_device(of_trained, sums_of(state))
     sums = []
     for key in model:
         if key in summed:
             state[_SUM + key] = summed[key]
         elif key not in exact:
-            terms = [(v if is_non_trainable(key) else w, tensors[key]) for w, v, tensors in rows]
+            weighed = of_values if is_non_trainable(key) else of_trained
+            terms = [(weight, tensors[key]) for weight, tensors in weighed]
             sums.append((_open_sum(state, _SUM + key, terms[0][1]), terms))
     add_to_each(sums)
     for _, weight, tensors in rows:
