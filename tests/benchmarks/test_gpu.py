@@ -34,7 +34,8 @@ def test_each_program_of_the_race_learns(programs):
 
 
 @pytest.mark.slow
-def test_the_host_is_measured():
-    ((model, *rates),) = table_of("host.py", "0.01")
+@pytest.mark.parametrize("script", ["host.py", "free_gpu.py"])
+def test_the_host_is_measured(script):
+    ((model, *rates),) = table_of(script, "0.01")
     assert model == "0.01 MB"
     assert min(map(int, rates)) > 0

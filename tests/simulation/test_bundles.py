@@ -12,8 +12,9 @@ from fluffle.simulation.job_pool import Pool
 from fluffle.worker.engines.registry import make_trainer
 
 
-def jobs(work):
-    return lambda whats: lambda trainers: work(whats)
+def bundles_for(pool, work, lanes):
+    pool.lanes = lanes
+    return Bundles(pool, lambda whats: lambda trainers: work(whats))
 
 
 @pytest.fixture(params=[1, 3])
@@ -31,7 +32,7 @@ def test_what_has_gathered_is_bundled_by_key_in_the_order_in_which_it_is_due(poo
         seen.append(tuple(whats))
         return [what.upper() for what in whats]
 
-    bundles = Bundles(pool, jobs(work), lanes=lambda: 2)
+    bundles = bundles_for(pool, work, lanes=2)
     # Given trainings of two keys, and one that comes once the loop has waited
     members = {
         name: bundles.submit(due, key, name)
@@ -47,7 +48,7 @@ def test_what_has_gathered_is_bundled_by_key_in_the_order_in_which_it_is_due(poo
 
 
 def test_trainings_begin_early_only_if_no_other_can_join_them(pool):
-    bundles = Bundles(pool, jobs(lambda whats: ["".join(whats)] * len(whats)), lanes=lambda: 8)
+    bundles = bundles_for(pool, lambda whats: ["".join(whats)] * len(whats), lanes=8)
     first = bundles.submit(2.0, "same", "a")
     bundles.begin_if_due(1.0)  # the event at 1.0 may submit a training
     bundles.submit(3.0, "same", "b")
@@ -60,7 +61,7 @@ def test_one_that_fails_fails_alone(pool: Pool) -> None:
     def work(whats: Sequence[int]) -> list[Any]:
         return [ValueError("no") if what == 1 else what for what in whats]
 
-    bundles = Bundles(pool, jobs(work), lanes=lambda: 8)
+    bundles = bundles_for(pool, work, lanes=8)
     members = [bundles.submit(0.0, "same", what) for what in range(3)]
     assert bundles.wait(members[0]) == 0
     with pytest.raises(ValueError, match="no"):
@@ -72,7 +73,7 @@ def test_a_step_that_fails_fails_all_that_shared_it(pool: Pool) -> None:
     def work(whats: Sequence[int]) -> list[Any]:
         raise ValueError("all")
 
-    bundles = Bundles(pool, jobs(work), lanes=lambda: 8)
+    bundles = bundles_for(pool, work, lanes=8)
     members = [bundles.submit(0.0, "same", what) for what in range(2)]
     for member in members:
         with pytest.raises(ValueError, match="all"):
@@ -83,7 +84,7 @@ def test_who_is_abandoned_keeps_nobody_waiting(pool: Pool) -> None:
     def work(whats: Sequence[int]) -> list[Any]:
         return list(whats)
 
-    bundles = Bundles(pool, jobs(work), lanes=lambda: 2)
+    bundles = bundles_for(pool, work, lanes=2)
     members = [bundles.submit(0.0, "same", what) for what in range(6)]
     # Given one that had not been bundled, one whose bundle is done, and a whole bundle
     bundles.abandon(members[5])
@@ -100,9 +101,7 @@ def test_who_is_abandoned_keeps_nobody_waiting(pool: Pool) -> None:
 
 
 def test_what_is_left_of_a_bundle_runs_in_a_step_of_its_old_size(pool: Pool) -> None:
-    bundles = Bundles(
-        pool, jobs(lambda whats: [(what, len(whats)) for what in whats]), lanes=lambda: 4
-    )
+    bundles = bundles_for(pool, lambda whats: [(what, len(whats)) for what in whats], lanes=4)
     left, new = (bundles.submit(1, "key", name) for name in ("left", "new"))
     bundles.regroup([left], 3)
     assert [bundles.wait(left), bundles.wait(new)] == [("left", 3), ("new", 1)]

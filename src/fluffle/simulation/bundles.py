@@ -53,10 +53,9 @@ class Bundle:
 class Bundles:
     """Groups trainings that can run together, and submits each group to the pool."""
 
-    def __init__(self, pool: Pool, job_of: JobOf, lanes: Callable[[], int]) -> None:
+    def __init__(self, pool: Pool, job_of: JobOf) -> None:
         self._pool = pool
         self._job_of = job_of
-        self._lanes = lanes
         self._gathered: list[BundledTraining] = []
 
     def submit(
@@ -65,7 +64,7 @@ class Bundles:
         """Submit a training whose result is due at this virtual time."""
         member = BundledTraining(due, shape, what, length, in_round)
         self._gathered.append(member)
-        if self._lanes() == 1:
+        if self._pool.lanes == 1:
             self._bundle()
         return member
 
@@ -126,7 +125,7 @@ class Bundles:
 
     def _bundle(self) -> None:
         gathered, self._gathered = sorted(self._gathered, key=lambda one: one.due), []
-        for members in bundled(gathered, self._lanes()):
+        for members in bundled(gathered, self._pool.lanes):
             self._hand_over(members)
 
     def _hand_over(self, members: list[BundledTraining], size: int = 0) -> None:

@@ -61,10 +61,8 @@ def bundles_of(subjects: Iterable[object]) -> list[tuple[int, list[InFlight]]]:
     comes with the size that its bundle had, because a result depends on this size.
     """
     groups: dict[Bundle, list[InFlight]] = {}
-    for turn in subjects:
-        running = turn.running if isinstance(turn, InFlight) else None
-        if running and (bundle := running.training.member.bundle):
-            assert isinstance(turn, InFlight)
+    for turn in (one for one in subjects if isinstance(one, InFlight)):
+        if turn.running and (bundle := turn.running.training.member.bundle):
             groups.setdefault(bundle, []).append(turn)
     return [(bundle.size, turns) for bundle, turns in groups.items()]
 

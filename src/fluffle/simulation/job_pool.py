@@ -83,8 +83,9 @@ class Pool:
         self._remote = None if remote is None or remote.delay_s else remote
         self._executor: Executor = self._remote or self._here
         self._max_backlog = backlog
-        #: The usual size of a result, once it is known.
+        #: The usual size of a training's result, once it is known, and the most trainings in a job.
         self.result_bytes = 0
+        self.lanes = 1
         self.reports = JobReports()
         #: Guards all that follows, and wakes the event loop when its job is done.
         self._changed = threading.Condition(threading.Lock())
@@ -119,7 +120,7 @@ class Pool:
 
     @property
     def _backlog(self) -> int:
-        by_size = max(_BACKLOG_BYTES // max(self.result_bytes, 1), 2 * self.slots)
+        by_size = max(_BACKLOG_BYTES // max(self.result_bytes * self.lanes, 1), 2 * self.slots)
         return min(self._max_backlog, by_size)
 
     def submit[T](

@@ -107,8 +107,8 @@ class SimulatedTraining:
 
 @dataclass(frozen=True, slots=True)
 class TrainingJob:
-    """Trains one client, or several in one step. The job does all that concerns
-    a single update, so that little is left for the run's own thread.
+    """Trains one client, or several in one step. The job does all that concerns a single update,
+    so that little is left for the run's own thread.
     """
 
     trainings: Sequence[SimulatedTraining]

@@ -17,7 +17,6 @@ from fluffle.worker.services.client_state_store import ClientStates
 from fluffle.worker.services.turn import TrainClient
 from fluffle.worker.services.turn_answers import load_state
 from fluffle.worker.services.unchanged_weights import warn_if_unchanged
-from fluffle.worker.training.interface import LocalTrainer
 
 #: An update, and the state that the client keeps.
 UpdateAndState = tuple[ClientUpdate, Tensors]
@@ -59,10 +58,9 @@ class Trainings:
         self.pool = pool
         self.states = states
         self._job_with = partial(TrainingJob, measures=measures, takes_rows=takes_rows)
-        self.bundles = Bundles(pool, self._job, lambda: self._shared.lanes if self._shared else 1)
-        self._trainers = PlanCache(make_trainer)
+        self.bundles = Bundles(pool, self._job)
         #: The trainer that all slots share, if the engine has one.
-        self._shared: LocalTrainer | None = None
+        self._shared = PlanCache(make_trainer)
 
     def submit(
         self,
@@ -76,8 +74,9 @@ class Trainings:
         turn, plan = step.assignment, step.model.plan
         shape: Hashable = turn.assignment_id  # a submodel shares its step with no other
         if engine_of(plan.training).trains_together:
-            self._shared = self._trainers.of(plan)
-            shape = shape if turn.packed_submodel else self._shared.shape(step.job(None))
+            trainer = self._shared.of(plan)
+            self.pool.lanes = trainer.lanes
+            shape = shape if turn.packed_submodel else trainer.shape(step.job(None))
         training = SimulatedTraining(step, trained_at, seconds, begun)
         length = examples * (step.epochs or 1)
         member = self.bundles.submit(trained_at, shape, training, length, bool(turn.exact_version))
