@@ -94,7 +94,7 @@ def function_of(metric: keras.Metric) -> LossOrMetric | None:
     return getattr(metric, "_fn", None)
 
 
-def wrapper_maker(metric: keras.metrics.MeanMetricWrapper) -> Callable[[], keras.Metric]:
+def wrapper_maker(metric: keras.metrics.MeanMetricWrapper) -> partial[keras.Metric]:
     """Returns what makes this metric anew. Its configuration has only the name of its function."""
     kind: Callable[..., keras.Metric] = type(metric)
     return partial(kind, metric._fn, metric.name, metric.dtype, **metric._fn_kwargs)

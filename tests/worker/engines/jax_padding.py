@@ -17,6 +17,7 @@ from tests.worker.engines.gpu_tasks import plan_of  # noqa: E402
 
 X = np.random.default_rng(0).normal(size=(26, 4)).astype(np.float32)
 Y = (X[:, :1] > 0).astype(np.float32)
+Y[3] = 2
 
 
 class Penalised(layers.Layer):
@@ -34,6 +35,19 @@ def ranking(y, predicted):
     return ops.logsumexp(predicted) - (predicted * y)[:, 0]
 
 
+def weighs_rare_target(y, predicted):
+    """Only one example has the target 2."""
+    return ops.square(y - predicted)[:, 0] * (1 + (y[:, 0] == 2) * ops.mean(predicted))
+
+
+class Gated(layers.Layer):
+    def build(self, shape):
+        self.gate = self.add_weight((), "zeros")
+
+    def call(self, x):
+        return x + self.gate * ops.mean(x, 0) / 100
+
+
 def by_size(y, predicted):
     return ops.square(y - predicted)[:, 0] * 10 / ops.shape(y)[0]
 
@@ -41,7 +55,9 @@ def by_size(y, predicted):
 #: The loss, and a function that returns a layer.
 CASES = {
     "plain": ("mse", lambda: layers.Dense(3, kernel_regularizer="l2")),
-    "own code for each example": (lambda y, p: ops.abs(y - p), lambda: layers.Lambda(ops.sin)),
+    "an own layer for each example": ("binary_crossentropy", lambda: layers.Lambda(ops.sin)),
+    "a rare target": (weighs_rare_target, layers.Identity),
+    "a mean behind a gate": ("mse", Gated),
     "Dice": (keras.losses.Dice(), layers.Identity),
     "ranking": (ranking, layers.Identity),
     "the batch's size": (by_size, layers.Identity),
@@ -63,7 +79,8 @@ def is_padded(loss, layer):
         def dataset(self):
             return Examples(X, Y)
 
-        test = dataset
+        def test(self):
+            return Examples(np.tile(X, (10, 1)), np.tile(Y, (10, 1)))
 
     training = {"engine": "jax", "optimizer": "sgd", "learning_rate": 0.1, "epochs": 3}
     trainer = JaxTrainer(plan_of(Rows, {"training": training}))
@@ -75,6 +92,10 @@ def is_padded(loss, layer):
     trained = trainer.train(base, job).tensors.values()
     for ours, theirs in zip(trained, model.get_weights(), strict=True):
         np.testing.assert_allclose(ours, theirs, atol=1e-6)
+    # The last batch of an evaluation is short, too.
+    tested = model.evaluate(*trainer.task.test(), batch_size=250, verbose=0, return_dict=True)
+    measured, _ = trainer.evaluate(dict(zip(base, trained, strict=True)))
+    np.testing.assert_allclose(measured["loss"], tested["loss"], 1e-5)
     return trainer.shape(job).masked
 
 

@@ -212,7 +212,7 @@ def test_padding_changes_no_result() -> None:
     environment = os.environ | {"XLA_FLAGS": quick_flags()}
     done = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True)
     assert done.returncode == 0, done.stderr
-    assert done.stdout.splitlines() == ["plain", "own code for each example"]
+    assert done.stdout.splitlines() == ["plain", "an own layer for each example"]
 
 
 @pytest.mark.nightly

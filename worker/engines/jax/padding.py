@@ -2,9 +2,12 @@
 
 A mask hides examples only if the examples of a batch do not affect each other. They do in batch
 normalisation, in a Dice loss or a Cox loss, and in any code that a user may write. So a trial
-decides: the loss and the metrics of some examples must not depend on the padding.
+decides: the loss and the metrics of some examples must not depend on the padding. A trial sees only
+a few targets, and a user's loss or metric may treat a rare one differently. Such a model is never
+padded.
 """
 
+from functools import partial
 from typing import Any
 
 import jax
@@ -14,10 +17,11 @@ import numpy as np
 from fluffle.worker.data.nested_arrays import count_examples
 from fluffle.worker.engines.jax.examples import Data
 from fluffle.worker.engines.jax.program import Program, StepExamples
-from fluffle.worker.keras_internals import layers_of
+from fluffle.worker.keras_internals import compiled_with, layers_of, wrapper_maker
 from fluffle.worker.tasks.keras.losses import ignores_class
 from fluffle.worker.training.keras.building import BUILDING
 from fluffle.worker.training.keras.local_state import recurrent_states
+from fluffle.worker.training.keras.variables import overrides_method
 
 #: The most examples of the trial's batch, and of each of its two paddings.
 _EXAMPLES = 16
@@ -39,36 +43,47 @@ def may_pad(model: keras.Model, program: Program, data: Data, unsent: list[Any])
 
     def trial(weights: list[Any], data: Data) -> Any:
         own, *paddings = np.arange(3 * size).reshape(3, size)
-        mask = np.arange(2 * size) < size
-        padded = [StepExamples(data, np.append(own, one), mask, size) for one in paddings]
+        rows = np.array([np.append(own, padding) for padding in paddings])
+
+        def padded(indices: Any, training: bool = True) -> Any:
+            batch = StepExamples(data, indices, np.arange(2 * size) < size, size)
+            return program.of_batch(weights, unsent, batch, training)
+
+        alone = program.of_batch(weights, unsent, StepExamples(data, own, None, size), False)
         # Dropout depends on the size of a batch, so only an evaluation compares two sizes.
-        return (
-            [program.of_batch(weights, unsent, batch, training=True) for batch in padded],
-            [
-                program.of_batch(weights, unsent, batch, training=False)
-                for batch in (padded[0], StepExamples(data, own, None, size))
-            ],
-        )
+        return jax.lax.map(padded, rows), padded(rows[0], training=False), alone
 
     try:
         with BUILDING, jax.default_matmul_precision("highest"):
-            pairs = jax.jit(trial)(weights, jax.tree.map(lambda array: array[chosen], data))
+            found = jax.jit(trial)(weights, jax.tree.map(lambda array: array[chosen], data))
     except Exception:  # a training reports the errors of the task
         return False
-    tolerance = 1e-5 if model.compute_dtype == "float32" else 1e-2
-    return all(
-        np.allclose(one, other, tolerance, atol=0)
-        for first, second in pairs
-        for one, other in zip(jax.tree.leaves(first), jax.tree.leaves(second), strict=True)
-    )
+    trained, measured, alone = map(jax.tree.leaves, jax.device_get(found))
+    # The same code has computed both paddings, so not even the rounding may differ.
+    ignores_values = all(np.array_equal(*both) for both in trained)
+    is_close = partial(np.allclose, rtol=1e-5 if model.compute_dtype == "float32" else 1e-2, atol=0)
+    return ignores_values and all(map(is_close, measured, alone, strict=True))
 
 
 def _escapes_trial(model: keras.Model) -> bool:
     """Returns whether padding could matter only later, or only with other examples."""
-    layers = layers_of(model)
     has_state = bool(model.non_trainable_weights or recurrent_states(model))
     has_masks = any(
-        getattr(one, "mask_zero", False) or isinstance(one, keras.layers.Masking) for one in layers
+        getattr(layer, "mask_zero", False) or isinstance(layer, keras.layers.Masking)
+        for layer in layers_of(model)
     )
-    losses = [one for one in keras.tree.flatten(model.loss) if isinstance(one, keras.Loss)]
-    return has_state or has_masks or any(map(ignores_class, losses))
+    compiled = compiled_with(model)
+    readers = keras.tree.flatten([compiled[key] for key in ("loss", "metrics", "weighted_metrics")])
+    reads_targets = any(map(_is_users, readers)) or any(
+        overrides_method(model, name) for name in ("compute_loss", "compute_metrics")
+    )
+    ignores = any(isinstance(one, keras.Loss) and ignores_class(one) for one in readers)
+    return has_state or has_masks or reads_targets or ignores
+
+
+def _is_users(code: Any) -> bool:
+    """Returns whether a loss or a metric is neither one of Keras nor one of Fluffle."""
+    if type(code) is keras.metrics.MeanMetricWrapper:
+        code = wrapper_maker(code).args[0]
+    is_name = code is None or isinstance(code, str)
+    return not (is_name or str(getattr(code, "__module__", "")).startswith(("keras.", "fluffle.")))
