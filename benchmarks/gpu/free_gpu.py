@@ -35,6 +35,10 @@ class Free(LocalTrainer):
     def free_bytes(self):
         return 10**12
 
+    def to_host(self, values):
+        """Only a checkpoint asks for this, after the measured rounds."""
+        return self._sum.astype(np.float32)
+
     def weighted_sum(self, start, terms):
         return self._sum.copy()
 

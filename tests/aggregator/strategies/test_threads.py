@@ -29,7 +29,7 @@ def after_rounds(strategy):
 
 
 @pytest.mark.skipif(not hasattr(os, "sched_setaffinity"), reason="only for Linux")
-@pytest.mark.parametrize("strategy", [FedAvg("examples"), Balanced(6), Balanced(0)], ids=repr)
+@pytest.mark.parametrize("strategy", [FedAvg("examples"), Balanced(6), Balanced(0)])
 def test_the_number_of_cores_changes_no_byte(strategy):
     with_all = after_rounds(strategy)
     cores = os.sched_getaffinity(0)
