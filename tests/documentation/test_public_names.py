@@ -56,7 +56,7 @@ def test_every_public_function_documents_all_its_arguments_and_its_result() -> N
         documented = re.findall(r"\w+", " ".join(public_names.entries_of(sections.get("Args", ""))))
         signature = inspect.signature(function)
         assert sorted(documented) == sorted(signature.parameters.keys() - {"self"}), function
-        assert ("Returns" in sections) == (signature.return_annotation != "None"), function
+        assert ("Returns" in sections) == (str(signature.return_annotation) != "None"), function
 
 
 @pytest.mark.slow
