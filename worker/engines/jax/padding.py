@@ -7,6 +7,7 @@ a few targets, and a user's loss or metric may treat a rare one differently. Suc
 padded.
 """
 
+import math
 from functools import partial
 from typing import Any
 
@@ -25,8 +26,6 @@ from fluffle.worker.training.keras.variables import overrides_method
 
 #: The most examples of the trial's batch, and of each of its two paddings.
 _EXAMPLES = 16
-#: Layers that begin at 0 would hide what follows them, so the trial moves all weights this much.
-_MOVED = 0.02
 
 
 def may_pad(model: keras.Model, program: Program, data: Data, unsent: list[Any]) -> bool:
@@ -36,10 +35,7 @@ def may_pad(model: keras.Model, program: Program, data: Data, unsent: list[Any])
         return False
     rng = np.random.default_rng(0)
     chosen = rng.choice(count_examples(data[0]), 3 * size, replace=False)
-    weights = [
-        np.asarray(one) + rng.normal(0, _MOVED, one.shape).astype(one.dtype)
-        for one in program.parameters
-    ]
+    weights = [_moved(np.asarray(one), rng) for one in program.parameters]
 
     def trial(weights: list[Any], data: Data) -> Any:
         own, *paddings = np.arange(3 * size).reshape(3, size)
@@ -63,6 +59,16 @@ def may_pad(model: keras.Model, program: Program, data: Data, unsent: list[Any])
     ignores_values = all(np.array_equal(*both) for both in trained)
     is_close = partial(np.allclose, rtol=1e-5 if model.compute_dtype == "float32" else 1e-2, atol=0)
     return ignores_values and all(map(is_close, measured, alone, strict=True))
+
+
+def _moved(weight: np.ndarray, rng: np.random.Generator) -> np.ndarray:
+    """Adds noise, because a layer that begins at 0 would hide what passes through it.
+
+    The noise follows the fan-in, as initial weights do. With less, an effect could be lost in the
+    rounding, and with more, the activations could saturate.
+    """
+    fan_in = max(1, math.prod(weight.shape[:-1]))
+    return weight + rng.normal(0, 0.5 / math.sqrt(fan_in), weight.shape).astype(weight.dtype)
 
 
 def _escapes_trial(model: keras.Model) -> bool:
