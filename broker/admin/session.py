@@ -149,5 +149,5 @@ def open_session(
                 f"the connection to RabbitMQ at {where} broke: {describe(cause)}"
             ) from None
         raise refusal_of(cause, where, hosts[0].credentials) or BrokerUnreachable(
-            f"no RabbitMQ at {where}: {describe(cause, hosts[0].credentials)}"
+            f"no RabbitMQ at {where}: {describe(cause, hosts[0])}"
         ) from None

@@ -1,7 +1,12 @@
 """What of a broker's refusals a person has to mend, and what ends by itself."""
 
 import pytest
-from pika.exceptions import ConnectionClosedByBroker, ProbableAccessDeniedError
+from pika import URLParameters
+from pika.exceptions import (
+    ConnectionClosedByBroker,
+    IncompatibleProtocolError,
+    ProbableAccessDeniedError,
+)
 
 from fluffle.broker.rabbitmq.amqp.error_messages import describe, refusal_of
 
@@ -32,3 +37,11 @@ def test_connections_that_have_not_ended_yet_and_hosts_that_start_are_waited_for
     error = closed(code, text)
     assert refusal_of(error, "there", None) is None
     assert text in describe(error)
+
+
+@pytest.mark.parametrize(
+    ("scheme", "says"), [("amqps", "needs a client certificate"), ("amqp", "may need TLS")]
+)
+def test_a_reset_without_an_alert_is_explained_by_the_scheme(scheme, says):
+    error = IncompatibleProtocolError("StreamLostError: ConnectionResetError(104)")
+    assert says in describe(error, URLParameters(f"{scheme}://localhost"))

@@ -285,7 +285,7 @@ class Link:
 
     def _on_open_error(self, _connection: object, error: BaseException) -> None:
         cause = root_cause(error)
-        self._last_error = describe(cause, self.parameters.credentials)
+        self._last_error = describe(cause, self.parameters)
         refusal = refusal_of(cause, self.where, self.parameters.credentials)
         if refusal is not None:
             self._refuse(refusal)

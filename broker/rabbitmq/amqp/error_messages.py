@@ -5,6 +5,7 @@ import socket
 import ssl
 from typing import Any
 
+from pika.connection import Parameters
 from pika.exceptions import (
     AMQPError,
     AuthenticationError,
@@ -45,13 +46,12 @@ def root_cause(error: Any) -> BaseException:
         error = inner
 
 
-def describe(error: BaseException, credentials: object = None) -> str:
+def describe(error: BaseException, broker: Parameters | None = None) -> str:
     """Returns the error in one line.
 
-    credentials: the credentials of the login that failed, if any. Their length shows whether the
-    password or token was too long.
+    broker: the parameters of the login that failed, if any.
     """
-    length = len(getattr(credentials, "password", ""))
+    length = len(getattr(broker.credentials, "password", "")) if broker else 0
     if isinstance(error, ProbableAuthenticationError) and length > _LONG_PASSWORD:
         return (
             "the server ends the connection during the login: the password or token has "
@@ -68,7 +68,8 @@ def describe(error: BaseException, credentials: object = None) -> str:
     if isinstance(error, OSError) and error.strerror:
         return error.strerror
     if isinstance(error, IncompatibleProtocolError):  # no AMQP, but for example a TLS alert
-        return _ended_at_once("SSL" in str(error.args))
+        # The error does not always tell of TLS, because the reset can overtake the alert.
+        return _ended_at_once(tls=bool(broker and broker.ssl_options))
     if type(error).__name__ == "FrameTooLargeError":  # pika 1.5 reads such an answer as a frame
         return _ended_at_once(tls=False)
     cause = error.args[0] if isinstance(error, AMQPError) and error.args else error
