@@ -72,9 +72,7 @@ class Engine(ABC):
 
     @property
     def trains_together(self) -> bool:
-        """Whether several clients train in one step. All threads then share one
-        ``LaneTrainer``.
-        """
+        """Whether several clients train in one step. All threads then share one trainer."""
         return self.name in ENGINES_WITH_LANES
 
     def configure(self) -> None:  # noqa: B027 an engine may need no settings

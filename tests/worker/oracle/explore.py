@@ -144,7 +144,7 @@ def _drawn_by(trainer: Any, plan: Plan, turn: int) -> tuple[list[Any], list[Any]
     """The batches of each epoch of a turn, and the states of layers that draw random numbers."""
     streams, mine = RandomStreams(plan.seed, "0", turn, 0), trainer.task.client_indices("0")
     if plan.training.engine == "jax":
-        shape = trainer.shape("0", None)
+        shape = trainer.shape(trainings.Job("0", turn))
         laid, generators = trainer._drawing.orders([streams], [mine], shape, "order")
         epochs = []
         for rows, counts, rest in zip(laid.indices[0], laid.counts[0], laid.rest[0], strict=True):
