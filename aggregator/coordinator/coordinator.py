@@ -48,34 +48,27 @@ from itertools import chain
 from pathlib import Path
 from typing import Literal
 
-from fluffle.aggregator.coordinator.admission import UpdateAdmission
-from fluffle.aggregator.coordinator.client_selector import Selector
-from fluffle.aggregator.coordinator.dispatcher import Dispatcher
-from fluffle.aggregator.coordinator.effects import Duplicate, Effect, Hold, ResumeState
-from fluffle.aggregator.coordinator.failed_trainings import FailedTrainings
-from fluffle.aggregator.coordinator.handlers.evaluations import EvaluationHandler
-from fluffle.aggregator.coordinator.handlers.failures import FailureHandler
-from fluffle.aggregator.coordinator.handlers.initial_version import (
-    InitialVersion,
-    why_not_from_sites,
+from fluffle.aggregator.coordinator import (
+    evaluations,
+    failures,
+    initial_version,
+    rounds,
+    run_end,
+    scheduling,
+    updates,
+    versions,
 )
-from fluffle.aggregator.coordinator.handlers.next_version import VersionMaker
-from fluffle.aggregator.coordinator.handlers.partial_checkpoints import PartialCheckpoints
-from fluffle.aggregator.coordinator.handlers.publishing import ModelPublisher
-from fluffle.aggregator.coordinator.handlers.run_end import RunEnd
-from fluffle.aggregator.coordinator.handlers.scheduling import RunScheduler
-from fluffle.aggregator.coordinator.handlers.updates import UpdateHandler
-from fluffle.aggregator.coordinator.hang_detection import HangDetector
-from fluffle.aggregator.coordinator.liveness import LivenessTracker
-from fluffle.aggregator.coordinator.rounds import Rounds
-from fluffle.aggregator.coordinator.run_state import Phase, RunState
-from fluffle.aggregator.coordinator.straggler_wait import StragglerWait
+from fluffle.aggregator.coordinator.client_selector import Selector
+from fluffle.aggregator.coordinator.effects import Duplicate, Effect, Hold, ResumeState
+from fluffle.aggregator.coordinator.partial_checkpoints import (
+    save_buffer,
+    save_if_due,
+    save_if_enough,
+)
+from fluffle.aggregator.coordinator.state import Phase, Run
 from fluffle.aggregator.coordinator.version_decision import Wait
-from fluffle.aggregator.coordinator.worker_failures import WorkerFailures
-from fluffle.aggregator.coordinator.workers import Workers, pays_to_prefetch
-from fluffle.aggregator.strategies.base import Strategy, default_algorithm
-from fluffle.aggregator.strategies.extras import exchanges_extras, takes_any_extras
-from fluffle.aggregator.triggers.registry import make_trigger
+from fluffle.aggregator.coordinator.workers import pays_to_prefetch
+from fluffle.aggregator.strategies.base import Strategy
 from fluffle.base.checkpoint_fields import saved_fields
 from fluffle.schemas import (
     ClientFailed,
@@ -84,7 +77,6 @@ from fluffle.schemas import (
     Event,
     Experiment,
     Masks,
-    Plan,
     RunStamp,
     Tensors,
 )
@@ -94,25 +86,28 @@ from fluffle.schemas.wire.worker_news import WorkerNews, worker_key
 
 
 class Coordinator:
-    """Passes each event of a run to the part that handles it, and then lets the run advance."""
+    """Passes each event of a run to the function that handles it, and then lets the run advance."""
 
     SAVED = saved_fields(
-        "buffer", "turns", "admission", "_timers", "_failures", "rounds",
+        "buffer", "turns", "admission",
         pacing="straggler_wait",
-        phase="_state.phase",
-        version="_state.version",
-        updates="_state.updates",
+        phase="_run.phase",
+        version="_run.version",
+        updates="_run.updates",
+        rounds="_run.rounds",
         evaluated="evaluations.newest",
         stopping="evaluations.stopping",
-        _heard="evaluations._newest_for_strategy",
-        _unheard="evaluations._for_strategy",
-        _hold_updates="_checkpoints.max_unrecorded",
-        _selector="_versions._selector",
-        _closed_by="_versions._closed_by",
-        _ending="_end._reason",
-        _attempt="_publisher.attempts.number",
-        _extensions="_publisher.attempts.missed_deadlines",
-        _resident_failed="_publisher.attempts.has_site_failed",
+        _heard="evaluations.newest_for_strategy",
+        _unheard="evaluations.for_strategy",
+        _timers="_run.timers",
+        _failures="_run.failures",
+        _hold_updates="_run.max_unrecorded",
+        _selector="_run.selector",
+        _closed_by="_run.closed_by",
+        _ending="_run.ending",
+        _attempt="_run.attempts.number",
+        _extensions="_run.attempts.missed_deadlines",
+        _resident_failed="_run.attempts.has_site_failed",
     )  # fmt: skip
 
     def __init__(
@@ -134,136 +129,62 @@ class Coordinator:
         """
         self.experiment = experiment
         self.run = run
-        trigger = make_trigger(experiment, code)
-        extras = exchanges_extras(strategy)
-        #: The plan that workers receive.
-        self.plan = Plan.of(
-            experiment, strategy.sends, default_algorithm(strategy), helper_key, code, extras=extras
+        self._run = state = Run(
+            experiment,
+            strategy,
+            run,
+            checkpoint,
+            selector,
+            helper_key,
+            code,
+            is_shortened,
+            has_study,
         )
-        selector = selector or Selector(experiment)
-        for version, records in checkpoint.history:
-            selector.observe(version, records)
+        #: The plan that workers receive.
+        self.plan = state.plan
         #: The objects of the run that a user may have written.
-        self.plugins = strategy, trigger, selector.selection
-
-        self._state = state = RunState(experiment, strategy, run, self.plan, checkpoint, selector)
+        self.plugins = strategy, state.trigger, state.selector.selection
+        self.rules = state.rules
         self.buffer = state.buffer
         self.turns = state.turns
-        self.roster = state.turns.roster
+        self.roster = state.roster
         self.rest = state.rest
-        self._timers = state.timers
-        self.admission = admission = UpdateAdmission(
-            experiment,
-            run,
-            strategy.sends,
-            checkpoint,
-            code,
-            takes_any_extras(strategy, experiment),
-            takes_submodels=hasattr(strategy, "for_client"),
-        )
-        last = [*chain(*checkpoint.recent, checkpoint.buffered)]
-        known = checkpoint.firsts + last
-        self.straggler_wait = straggler_wait = StragglerWait(
-            experiment, known, lambda: state.buffer.remembers
-        )
-        self.liveness = liveness = LivenessTracker(
-            experiment, self.roster, HangDetector(known), checkpoint.failed_sites
-        )
-        self._failures = failures = FailedTrainings(experiment.concurrency)
-        self.workers = workers = Workers()
-        dispatcher = Dispatcher(experiment, self.turns, workers, liveness.hangs, last)
-        self._dispatcher = dispatcher
-        rounds = Rounds(state, workers, dispatcher, straggler_wait, checkpoint.buffered)
-        self.rounds = rounds
-        by_worker = WorkerFailures(self.turns, workers, dispatcher)
-
-        # Each part calls only parts that are made before it.
-        self._publisher = publisher = ModelPublisher(state, checkpoint.attempt)
-        self._checkpoints = checkpoints = PartialCheckpoints(state)
-        self.evaluations = evaluations = EvaluationHandler(state, admission, checkpoint)
-        self._end = end = RunEnd(state, publisher, evaluations, failures, is_shortened)
-        #: Why no site may make version 0, or "".
-        self.why_not_from_sites = why = why_not_from_sites(experiment, has_study)
-        self._initial = initial = InitialVersion(state, admission, publisher, failures, end, why)
-        self._versions = versions = VersionMaker(
-            state,
-            admission,
-            selector,
-            liveness,
-            rounds,
-            evaluations,
-            publisher,
-            checkpoints,
-            end,
-        )
-        self._failure_handler = failure_handler = FailureHandler(
-            state,
-            admission,
-            liveness,
-            failures,
-            evaluations.site_means,
-            publisher,
-            initial,
-            end,
-            by_worker,
-            dispatcher,
-        )
-        self._update_handler = UpdateHandler(
-            state,
-            admission,
-            liveness,
-            rounds,
-            failures,
-            failure_handler,
-            checkpoints,
-            versions,
-            by_worker,
-            dispatcher,
-        )
-        self._scheduler = RunScheduler(
-            state,
-            trigger,
-            straggler_wait,
-            rounds,
-            self._update_handler,
-            failures,
-            publisher,
-            checkpoints,
-            versions,
-            end,
-            dispatcher,
-        )
+        self.admission = state.admission
+        self.straggler_wait = state.stragglers
+        self.liveness = state.liveness
+        self.workers = state.workers
+        self.evaluations = state.evaluations
 
     # ---- what observers read
 
     @property
     def phase(self) -> Phase:
         """The run's phase."""
-        return self._state.phase
+        return self._run.phase
 
     @property
     def version(self) -> int:
         """The newest version."""
-        return self._state.version
+        return self._run.version
 
     @property
     def updates(self) -> int:
         """The number of updates in all versions."""
-        return self._state.updates
+        return self._run.updates
 
     @property
     def wait(self) -> Wait | None:
         """What the next version waits for. None if the run makes no version now."""
-        return self._scheduler.wait
+        return self._run.wait
 
     @property
     def has_failed(self) -> bool:
         """Whether the run ends with a failure."""
-        return self._end.has_failed
+        return self._run.ending[0] == "failed"
 
     def elapsed_s(self, now: float) -> float:
         """Returns the run's duration so far in seconds, including earlier starts."""
-        return self._timers.elapsed_s(now)
+        return self._run.timers.elapsed_s(now)
 
     # ---- events after which the run advances
 
@@ -273,15 +194,15 @@ class Coordinator:
         initial: the weights of version 0 (``--initial``). Default: a worker or the evaluator makes
         the weights.
         """
-        self._timers.start(now)
-        answered = [*filter(self._update_handler.has_answered, self.experiment.residents)]
+        self._run.timers.start(now)
+        answered = [s for s in self.experiment.residents if updates.has_answered(self._run, s)]
         self.liveness.start(self.version, answered, now, self.elapsed_s(now))
         if self.phase == "running":
-            effects = self._versions.resume(now)
+            effects = versions.resume(self._run, now)
         elif initial is not None:
-            effects = self._initial.make(initial, [], now)
+            effects = initial_version.make(self._run, initial, [], now)
         else:
-            effects = self._initial.request(now)
+            effects = initial_version.request(self._run, now)
         return self._advance_after(effects, now)
 
     def on_update(
@@ -294,27 +215,27 @@ class Coordinator:
         """
         if isinstance(update, ClientUpdate):
             self.turns.timeout.answered(update.update_id, now)
-            self._dispatcher.answered(update, now)
+            self._run.dispatcher.answered(update, now)
             self.workers.note_times(update)
         effects: Iterable[Effect]
         if isinstance(update, Evaluation):
             effects = self._on_evaluation(update, now)
         elif isinstance(update, ClientFailed):
-            effects = self._failure_handler.handle(update, now)
+            effects = failures.handle(self._run, update, now)
         elif seen_in == "ledger":
             self.turns.close(update.update_id)
             effects = [Duplicate(update.update_id)]
         elif seen_in == "buffer":
-            effects = chain([Hold(update.update_id)], self._checkpoints.save_if_enough())
-        elif self._state.phase == "initialising":
-            effects = self._initial.handle(update, now)
+            effects = chain([Hold(update.update_id)], save_if_enough(self._run))
+        elif self._run.phase == "initialising":
+            effects = initial_version.handle(self._run, update, now)
         else:
-            effects = self._update_handler.handle(update, now)
+            effects = updates.handle(self._run, update, now)
         return self._advance_after(effects, now)
 
     def on_pass(self, answer: ClientFailed, now: float, was_lost: bool = False) -> list[Effect]:
         """Handle a worker's answer that it leaves a turn to the others."""
-        return self._advance_after(self._failure_handler.handle_pass(answer, was_lost, now), now)
+        return self._advance_after(failures.handle_pass(self._run, answer, was_lost, now), now)
 
     def on_worker(
         self,
@@ -330,9 +251,9 @@ class Coordinator:
             return []
         is_new = self.workers.hear(event.worker, event.slots or 1, now, next_heartbeat_s, memory)
         if is_new:
-            self._dispatcher.begin(now)
+            self._run.dispatcher.begin(now)
         if event.client is not None:
-            self._dispatcher.reported(event.client, event.worker, examples, now)
+            self._run.dispatcher.reported(event.client, event.worker, examples, now)
         if is_new and len(self.workers) > 1:
             self.turns.admit_again(self.turns.failed())  # the new worker may be able to train them
         return self._advance_after([], now) if is_new else []
@@ -342,8 +263,8 @@ class Coordinator:
         turn = self.roster[event.client or ""].turn
         if turn is None or turn.assignment_id not in self.turns.open:
             return []
-        self._dispatcher.begin(now)
-        self._dispatcher.crashed(turn, event, memory, now)
+        self._run.dispatcher.begin(now)
+        self._run.dispatcher.crashed(turn, event, memory, now)
         return self._advance_after([], now)
 
     def on_report(self, client: str, now: float, pause_report: PauseReport | None) -> list[Effect]:
@@ -353,7 +274,7 @@ class Coordinator:
 
     def on_joined(self, site: str, now: float) -> list[Effect]:
         """Handle a site that has accepted the run, or has started again."""
-        has_answered = self._update_handler.has_answered(site)
+        has_answered = updates.has_answered(self._run, site)
         self.liveness.joins(site, self.version, now, has_answered)
         return self._advance_after([], now)
 
@@ -370,49 +291,49 @@ class Coordinator:
         """Handle a site that stops."""
         self.liveness.leaves(site, self.version)
         self.evaluations.site_means.expect_no_more(site)
-        return self._advance_after(self._end.after_evaluation(None, now), now)
+        return self._advance_after(run_end.after_evaluation(self._run, None, now), now)
 
     def on_unable(
         self, site: str, reason: str, now: float, told: RunStamp | None = None
     ) -> list[Effect]:
         """Handle a site that says why it does not train. told: to which leader; default: this."""
         self.roster.move(site, "give up")
-        effects = self._failure_handler.handle_refusal(site, reason, told or self.run, now)
+        effects = failures.handle_refusal(self._run, site, reason, told or self.run, now)
         return self._advance_after(effects, now)
 
     def on_masks(self, masks: Masks, now: float) -> list[Effect]:
         """Handle the helper's answer to ``Unmask``."""
-        return self._advance_after(self._versions.unmask(masks, now), now)
+        return self._advance_after(versions.unmask(self._run, masks, now), now)
 
     def on_timer(self, now: float) -> list[Effect]:
         """Carry out all actions that are due at the time ``now``, such as closing the buffer at its
         deadline. If nothing is due, the call does no harm.
         """
         effects: list[Effect] = []
-        if self.phase == "finishing" and now >= self._timers.deadline:
-            effects += self._end.repeat_or_complete(now)
-        if self.phase == "initialising" and now >= self._timers.deadline:
-            effects += self._initial.ask_sites()
+        if self.phase == "finishing" and now >= self._run.timers.deadline:
+            effects += run_end.repeat_or_complete(self._run, now)
+        if self.phase == "initialising" and now >= self._run.timers.deadline:
+            effects += initial_version.ask_sites(self._run)
         if self.phase in ("initialising", "running"):
-            effects += self._failure_handler.drop_timed_out(now)
-        if self.phase == "running" and now >= self._timers.ends_at():
+            effects += failures.drop_timed_out(self._run, now)
+        if self.phase == "running" and now >= self._run.timers.ends_at():
             minutes = self.experiment.experiment.max_minutes
-            effects += self._end.finish_at_limit(
-                f"the time limit of {minutes:g} minutes was reached", now
+            effects += run_end.finish_at_limit(
+                self._run, f"the time limit of {minutes:g} minutes was reached", now
             )
-        elif now >= self._versions.due_at():
-            effects += self._versions.close_buffer("strategy", now)
-        effects += self._scheduler.advance(now)
-        effects += self._checkpoints.save_if_due(now)
-        return [*effects, self._scheduler.next_timer()]
+        elif now >= versions.due_at(self._run):
+            effects += versions.close_buffer(self._run, "strategy", now)
+        effects += scheduling.advance(self._run, now)
+        effects += save_if_due(self._run, now)
+        return [*effects, scheduling.next_timer(self._run)]
 
     def _on_evaluation(self, evaluation: Evaluation, now: float) -> Iterator[Effect]:
-        stop_reason = yield from self.evaluations.handle(evaluation)
-        yield from self._end.after_evaluation(stop_reason, now)
+        stop_reason = yield from evaluations.handle(self._run, evaluation)
+        yield from run_end.after_evaluation(self._run, stop_reason, now)
 
     def _advance_after(self, effects: Iterable[Effect], now: float) -> list[Effect]:
         """Returns an event's own effects, all that follows from them, and the next timer."""
-        return [*effects, *self._scheduler.advance(now), self._scheduler.next_timer()]
+        return [*effects, *scheduling.advance(self._run, now), scheduling.next_timer(self._run)]
 
     # ---- events that only later decisions use
 
@@ -430,26 +351,26 @@ class Coordinator:
         """Note the workers that were there before a restart, and will soon join again."""
         for name in names:
             self.workers.expect(name, now)
-        self._dispatcher.begin(now, resumes=bool(names))
+        self._run.dispatcher.begin(now, resumes=bool(names))
 
     def on_queue(self, ready: int, takers: int | None) -> None:
         """Note how many turns wait in the broker's queue, and how many workers take them."""
-        self._dispatcher.queue = ready, takers
+        self._run.dispatcher.queue = ready, takers
 
     def news_for_workers(self, now: float) -> WorkerNews:
         """Returns what the model that is published now tells workers. Backoffs begin with it."""
         if self.phase != "running" or not self.workers:
             return WorkerNews()
-        if not self._publisher.attempts.number:
-            self._dispatcher.plan_round(now)
+        if not self._run.attempts.number:
+            self._run.dispatcher.plan_round(now)
         backoffs = {worker_key(name): s for name, s in self.workers.begin_backoffs(now).items()}
-        may_be_late = not self.experiment.has_grace or self.rounds.has_spares(now)
+        may_be_late = not self.experiment.has_grace or rounds.has_spares(self._run, now)
         prefetch = may_be_late and pays_to_prefetch(self.experiment, self.workers.slots(now))
-        return WorkerNews([*self._dispatcher.finished], backoffs, prefetch)
+        return WorkerNews([*self._run.dispatcher.finished], backoffs, prefetch)
 
     def on_evaluator(self) -> None:
         """Note that an evaluator is at work."""
-        self._state.has_evaluator = True
+        self._run.has_evaluator = True
 
     def on_rationed(self) -> None:
         """Note that a site's approval or privacy budget limits its updates."""
@@ -463,7 +384,7 @@ class Coordinator:
         """Note that the aggregator could not hear sites and workers, so their silence says nothing.
         A round that went on without the sites would reject their trainings.
         """
-        self._dispatcher.excuse_silence(now)
+        self._run.dispatcher.excuse_silence(now)
         if self.experiment.has_site_rounds:
             self.liveness.cannot_hear(now)
 
@@ -473,25 +394,25 @@ class Coordinator:
         """Set how many updates may wait until the open buffer is saved in the ledger (a partial
         checkpoint). If so many updates already wait, save the buffer at once.
         """
-        self._checkpoints.max_unrecorded = updates
-        return list(self._checkpoints.save_if_enough())
+        self._run.max_unrecorded = updates
+        return list(save_if_enough(self._run))
 
     def hold_several_per_client(self) -> None:
         """Let several updates of a client with a state wait for the ledger. This is safe in a
         simulation, whose checkpoint has the buffer and the states of the same moment.
         """
-        self._checkpoints.one_per_client = False
+        self._run.one_per_client = False
 
     def hold_for(self, seconds: float) -> None:
         """Set how long an update may wait until the open buffer is saved in the ledger. The new
         time applies from the next timer on.
         """
-        self._timers.hold_s = seconds
+        self._run.timers.hold_s = seconds
 
     def pause(self) -> list[Effect]:
         """Save the open buffer in the ledger, because the aggregator will stop."""
-        return list(self._checkpoints.save()) if self.buffer.unrecorded else []
+        return [save_buffer(self._run)] if self.buffer.unrecorded else []
 
     def resume(self) -> list[Effect]:
         """Continue after a simulation has put back the coordinator's whole state."""
-        return [self._scheduler.next_timer()]
+        return [scheduling.next_timer(self._run)]

@@ -47,7 +47,7 @@ class RunNotes(Observer):
     def _awaited_weights(self, request: GlobalModel) -> str:
         has_task = not self._experiment.task.is_absent
         initial = "start the aggregator with --initial FILE"
-        if why := self._coordinator.why_not_from_sites:
+        if why := self._coordinator.rules.why_not_from_sites:
             remedy = f"Start an evaluator, or {initial}" if has_task else f"So {initial}"
             return f"waiting for version 0, which no site may make, because {why}. {remedy}"
         if has_task and not request.attempt:

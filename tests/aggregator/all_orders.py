@@ -292,7 +292,7 @@ class World:
         return self.held + len(coming) >= self.experiment.aggregation.min_updates
 
     def judge_finish(self, status: str, detail: str) -> None:
-        if not self.has_sites and self.coordinator._failures.tried_enough:
+        if not self.has_sites and self.coordinator._run.failures.tried_enough:
             return
         assert not self.can_make_version, self.story("a run ends that could go on")
         declined = self.doing("declines")
@@ -354,8 +354,14 @@ class World:
             ))
             for name, player in self.players.items()
         ]  # fmt: skip
-        times = self.now, self.timer, self.version_at, self.sign_at, coordinator._timers.deadline
-        return (*sorted(clients), *times, self.version, coordinator._failures.in_a_row)
+        times = (
+            self.now,
+            self.timer,
+            self.version_at,
+            self.sign_at,
+            coordinator._run.timers.deadline,
+        )
+        return (*sorted(clients), *times, self.version, coordinator._run.failures.in_a_row)
 
 
 def explore(tables: dict[str, Any], depth: int, without: tuple[str, ...] = ()) -> int:

@@ -40,25 +40,18 @@ NOT_SAVED = {
         _cache_can_wait
         _is_endless _leader_file""",
     "Archive": "_durable _epoch _file _folder _segments _size",
-    "Coordinator": "why_not_from_sites experiment run plan plugins liveness roster rest",
-    "RunState": "experiment strategy stamp plan is_masked rest has_evaluator",
-    "ModelPublisher": "",
+    "Coordinator": "rules experiment run plan plugins liveness roster rest",
+    "Run": """experiment strategy stamp plan rules trigger rest liveness has_evaluator wait
+        asks_sites failed_initialisers one_per_client""",
     "Attempts": "",
-    "PartialCheckpoints": "one_per_client",
     # The data of a simulation never change.
-    "EvaluationHandler": "site_means _strategy_listens _compared_from _evaluated",
-    "RunEnd": "_is_shortened",
-    "InitialVersion": "_why_not_from_sites _failed_workers _asks_sites",
+    "KnownEvaluations": "site_means compared_from evaluated",
     # A simulation has no workers.
     "Workers": "_workers _return_until _train_s _transfers_s",
     "Dispatcher": """adds_noise finished look_at queue _experiment _is_cohort _may_speculate
         _may_drop_out _hangs _durations _records _unsent _suspects _last_place _taken
         _has_slots_since _resumes_at _starving _earlier""",
     "WorkerFailures": "_errors _failed_on",
-    "VersionMaker": "_liveness",
-    "FailureHandler": "_liveness _site_means",
-    "UpdateHandler": "_liveness",
-    "RunScheduler": "wait _min_updates _rules _trigger _uses_trigger",
     "Buffer": "expected together_bytes _in_client_order _masked _quorum _strategy _summing"
     " _update_bytes",
     "ConcurrentTurns": """_names_site_states _concurrency _experiment _once_per_buffer _run
@@ -66,7 +59,7 @@ NOT_SAVED = {
     "CohortTurns": """_names_site_states _concurrency _experiment _once_per_buffer _run
         _max_trainings _sampling_key _selector""",
     "Roster": "",
-    "Rounds": "_is_on _run _stragglers _workers _dispatcher",
+    "Rounds": "",
     "TurnTimeout": "_most _said",
     # A selection observes the ledger's versions again.
     "Selector": "_absent _admits_all _arrival _clients _duration _seed selection",
@@ -174,19 +167,19 @@ def test_every_attribute_is_saved_or_known_to_need_no_saving(here: Path, kind: s
             if isinstance(value := getattr(owner, name), tuple(PARTS.values())):
                 objects.append(value)
     assert all(any(isinstance(one, part) for one in objects) for part in PARTS.values())
-    # The coordinator stores the state of its handlers, which refer to each other and to parts.
-    handlers = [run.service.leader.coordinator]
-    for one in handlers:
+    # The coordinator also stores values of objects that are no parts, such as its `Run`.
+    holders = [run.service.leader.coordinator]
+    for one in holders:
         for name, value in vars(one).items():
             is_part = isinstance(value, tuple(PARTS.values()))
             if is_part and value in objects:
                 known.add((id(one), name))
             elif not is_part and type(value).__name__ in NOT_SAVED:
                 known.add((id(one), name))
-                handlers += [] if value in handlers else [value]
+                holders += [] if value in holders else [value]
     forgotten = {
         f"{type(one).__name__}.{name}"
-        for one in (*objects, *handlers)
+        for one in (*objects, *holders)
         for name in vars(one)
         if (id(one), name) not in known and name not in NOT_SAVED[type(one).__name__].split()
     }

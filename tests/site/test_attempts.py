@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from fluffle.aggregator.coordinator.version_attempts import ASK_AGAIN
+from fluffle.aggregator.coordinator.publishing import ASK_AGAIN
 from fluffle.schemas.study.proposals import BUDGET_SPENT
 from fluffle.site.gate.gate import Gate
 from fluffle.site.service.service import SiteService

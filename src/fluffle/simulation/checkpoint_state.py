@@ -21,7 +21,7 @@ from fluffle.aggregator.coordinator.effects import UpdateRecord
 from fluffle.aggregator.coordinator.failed_trainings import FailedTrainings
 from fluffle.aggregator.coordinator.outliers import OutlierDetector
 from fluffle.aggregator.coordinator.roster import Client, Roster
-from fluffle.aggregator.coordinator.rounds import Rounds
+from fluffle.aggregator.coordinator.state import Rounds
 from fluffle.aggregator.coordinator.straggler_wait import StragglerWait
 from fluffle.aggregator.coordinator.timers import Timers
 from fluffle.aggregator.coordinator.turn_timeout import TurnTimeout

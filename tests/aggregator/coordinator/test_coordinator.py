@@ -729,7 +729,7 @@ def test_a_timer_that_came_is_not_asked_for_again(
     }
     driver = Driver(**tables)
     driver.now = began
-    driver.coordinator._timers.start(began)
+    driver.coordinator._run.timers.start(began)
     # When the clock is exactly there, as a virtual one is
     driver.now = only(CallAt, driver.give()).time
     # Then it does something, and the next one is later

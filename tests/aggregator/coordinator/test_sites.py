@@ -20,7 +20,7 @@ from fluffle.aggregator.coordinator.effects import (
     RecordFailure,
     Reject,
 )
-from fluffle.aggregator.coordinator.version_attempts import ASK_AGAIN
+from fluffle.aggregator.coordinator.publishing import ASK_AGAIN
 from fluffle.aggregator.ledger.summary import summarise
 from fluffle.aggregator.ledger.writer import Ledger
 from fluffle.aggregator.run_context import RunContext

@@ -7,8 +7,8 @@ from weakref import WeakKeyDictionary
 
 import pytest
 
+from fluffle.aggregator.coordinator import updates
 from fluffle.aggregator.coordinator.effects import MakeVersion, SaveBuffer
-from fluffle.aggregator.coordinator.handlers.updates import UpdateHandler
 from fluffle.aggregator.coordinator.turns import Turns
 from fluffle.aggregator.leader import Leader
 from fluffle.aggregator.ledger.writer import Ledger
@@ -83,13 +83,13 @@ def lets_a_stale_leader_commit(patch: pytest.MonkeyPatch) -> None:
 
 def counts_a_resident_as_often_as_it_sends(patch: pytest.MonkeyPatch) -> None:
     """Nobody asks which of a resident's versions count already."""
-    handle = UpdateHandler.handle
+    handle = updates.handle
 
-    def planted(self: UpdateHandler, *arguments: Any) -> Any:
-        self._admission.residents.clear()
-        return handle(self, *arguments)
+    def planted(run: Any, *arguments: Any) -> Any:
+        run.admission.residents.clear()
+        return handle(run, *arguments)
 
-    patch.setattr(UpdateHandler, "handle", planted)
+    patch.setattr(updates, "handle", planted)
 
 
 def names_the_state_that_was_asked_for_last(patch: pytest.MonkeyPatch) -> None:

@@ -68,7 +68,7 @@ def _moved(weight: np.ndarray, rng: np.random.Generator) -> np.ndarray:
     rounding, and with more, the activations could saturate.
     """
     fan_in = max(1, math.prod(weight.shape[:-1]))
-    return weight + rng.normal(0, 0.5 / math.sqrt(fan_in), weight.shape).astype(weight.dtype)
+    return np.asarray(rng.normal(weight, 0.5 / math.sqrt(fan_in)), weight.dtype)
 
 
 def _escapes_trial(model: keras.Model) -> bool:

@@ -1,1 +1,0 @@
-"""The parts to which the coordinator passes its events. They share one ``RunState``."""
