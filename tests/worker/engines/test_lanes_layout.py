@@ -69,3 +69,18 @@ def test_orders_are_as_likely_as_each_other() -> None:
     assert len(counts) == 24
     expected = len(found) / 24
     assert ((counts - expected) ** 2 / expected).sum() < 49.7  # chi-squared, 23 degrees, p = 0.001
+
+
+@pytest.mark.parametrize("sizes", [(3,), (8,), (15, 7, 31), (16, 40)])
+def test_padding_changes_no_batch(sizes):
+    examples = [np.arange(100 * i, 100 * i + size, dtype=np.int32) for i, size in enumerate(sizes)]
+    seeds = np.arange(len(sizes), dtype=np.uint64)
+
+    def batches(padded):
+        found = layout(examples, shape_of(max(sizes), 2, 8, padded), seeds)
+        for training in zip(*found, strict=True):
+            for rows, counts, rest in zip(*training, strict=True):
+                yield from (row[:n].tolist() for row, n in zip(rows, counts, strict=True) if n)
+                yield from [rest.tolist()] if len(rest) else []
+
+    assert [*batches(padded=True)] == [*batches(padded=False)]

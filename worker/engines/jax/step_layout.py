@@ -104,13 +104,15 @@ def layout(
         mine = np.broadcast_to(mine, (trainings, shape.epochs, most))
     else:
         mine = np.take_along_axis(mine, epoch_orders(seeds, sizes, shape.epochs), -1)
-    rows[..., : most - shape.rest] = mine[..., shape.rest :]
+    in_rows = sizes[:, None, None] - shape.rest
+    width = most - shape.rest
+    np.copyto(rows[..., :width], mine[..., :width], where=np.arange(width) < in_rows)
     starts = np.arange(shape.rows) * shape.batch_size
     counts = np.clip(sizes[:, None] - shape.rest - starts, 0, shape.batch_size).astype(np.int32)
     return StepLayout(
         rows.reshape(trainings, shape.epochs, shape.rows, shape.batch_size),
         np.broadcast_to(counts[:, None], (trainings, shape.epochs, shape.rows)),
-        mine[..., : shape.rest],
+        np.take_along_axis(mine, in_rows + np.arange(shape.rest), -1),
     )
 
 

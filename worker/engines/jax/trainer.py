@@ -382,8 +382,7 @@ class JaxTrainer(KerasTrainer):
         size = self._whole or EVALUATION_BATCH
         count = len(indices) - (len(indices) % size if self._whole else 0)
         shape = shape_of(count, 1, size, self._padded)
-        # A layout takes the short batch from the front, and other engines take it from the end.
-        rows = StepLayout(*(a[0] for a in layout([np.roll(indices[:count], shape.rest)], shape)))
+        rows = StepLayout(*(a[0] for a in layout([indices[:count]], shape)))
         (arrays,) = self._on_device([weights])
         others = [*self._first_seeds, *self._carried]
         run = self._compiled.evaluation(shape, part)
