@@ -10,7 +10,7 @@ from fluffle.base.cores import cores
 
 #: With fewer values in all, or in an average array, threads mostly wait for the interpreter lock.
 _ALL_VALUES = 2**22
-_VALUES_OF_ARRAY = 2**16
+_VALUES_OF_ARRAY = 2**15
 #: The memory is too slow for more threads.
 _MOST_THREADS = 8
 

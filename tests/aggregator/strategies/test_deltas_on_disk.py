@@ -220,7 +220,7 @@ def test_a_simulation_writes_large_deltas_only_with_a_checkpoint(tmp_path, monke
 @pytest.mark.nightly
 @linux
 def test_memory_has_a_few_models_however_many_sites_there_are(tmp_path):
-    size, sites = 5 * MB, 16
+    size, sites = 10 * MB, 16  # eight threads need 28 MB beside the models
     run = sites_with(tmp_path, sites, wide(size), quorum=sites - 1)
 
     def train():

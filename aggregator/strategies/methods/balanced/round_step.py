@@ -38,7 +38,7 @@ from fluffle.aggregator.strategies.arithmetic.state_operations import (
     server_step,
     with_model,
 )
-from fluffle.aggregator.strategies.arithmetic.summation import LONG_BLOCK, Sum
+from fluffle.aggregator.strategies.arithmetic.summation import Sum
 from fluffle.aggregator.strategies.arithmetic.trajectory import Trajectory, dot, sample
 from fluffle.aggregator.strategies.base import State, model_of
 from fluffle.schemas import Tensors
@@ -62,6 +62,8 @@ USUAL_ROUNDS = 4
 LAG_QUANTILE = 0.25
 SPLIT_LAG_QUANTILE = 0.4
 
+#: A thread has about seven temporary arrays of so many values. Longer ones are no faster.
+_BLOCK = 2**16
 _NUMBERS = "server/round/numbers"
 #: Samples of y', y and D.
 _SAMPLES = "server/round/samples"
@@ -214,7 +216,7 @@ class Round:
         beta *= 0.0 if numbers.drops_momentum else mean.trust
         optimizer = _Nesterov(self.is_split, rate, beta, numbers.beta, self.is_new, mean.carried)
         state = server_step(
-            state, optimizer, mean.delta, mean.value, LONG_BLOCK, mean.exact, mean.terms
+            state, optimizer, mean.delta, mean.value, _BLOCK, mean.exact, mean.terms
         )
         state[_NUMBERS] = np.array(astuple(replace(numbers, beta=beta, run=run, cosine=cosine)))
         state[_SAMPLES] = np.array([self.last_start, self.start, step])
