@@ -41,6 +41,7 @@ from fluffle.schemas import GlobalModel, MayPass, Plan, RunStamp, UserError
 from fluffle.schemas.earlier import is_legacy_record
 from fluffle.schemas.messages import model_order
 from fluffle.schemas.privacy_accounting import require_accounting
+from fluffle.schemas.tables.aggregation import WHOLE_ROUNDS
 from fluffle.schemas.tables.training import ENGINE_NAMES
 
 _log = logging.getLogger(__name__)
@@ -363,8 +364,8 @@ class AggregatorService:
             checkpoint = ledger.load()
             _log.info(
                 f"This run began with formula {formula} of balanced. From version "
-                f"{checkpoint.version + 1} on, it has today's rule, in which a whole round makes "
-                "one version."
+                f"{checkpoint.version + 1} on, it has today's rule."
+                + (" A whole round now makes one version." if formula < WHOLE_ROUNDS else "")
             )
         if (own := find_user_strategy(strategy)) is not None:
             own.tell_use()

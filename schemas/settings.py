@@ -26,8 +26,8 @@ from fluffle.schemas.table_base import (
 from fluffle.schemas.tables.aggregation import (
     DEADLINE_S,
     DEFAULT,
-    FORMULA,
     ROBUST,
+    WHOLE_ROUNDS,
     Aggregation,
     CustomParameters,
 )
@@ -211,8 +211,8 @@ class Settings(Table):
             wanted = self.sampled * self.participation.over_selection
             return min(self.task.clients, math.ceil(wanted - 1e-9))
         most = self.task.clients
-        is_retired = getattr(self.aggregation, "formula", None) != FORMULA
-        if self.has_grace and most and not is_retired:  # the clients of a round pause together
+        is_whole = getattr(self.aggregation, "formula", 0) >= WHOLE_ROUNDS
+        if self.has_grace and most and is_whole:  # the clients of a round pause together
             most = max(1, most // separation_of(self.participation))
         return min(self.participation.concurrency or most, most)
 

@@ -26,7 +26,7 @@ from fluffle.schemas.metadata.provenance import (
     DataDescription,
     ProvenanceStage,
 )
-from fluffle.schemas.tables.aggregation import DEADLINE_S, FORMULA, AggregationTable, own_keys
+from fluffle.schemas.tables.aggregation import DEADLINE_S, WHOLE_ROUNDS, AggregationTable, own_keys
 from fluffle.schemas.tables.device_tables import is_path
 from fluffle.schemas.tables.dp_sgd import DpSgdTable
 
@@ -37,8 +37,8 @@ _log = logging.getLogger(__name__)
 _RULES = ("averages", "byzantine_updates")
 #: Up to 0.9.0, some runs that named no strategy got one of these.
 _EARLIER_DEFAULTS = ("fedbuff", "paced")
-#: The keys of ``meta`` for a run that has left a retired formula: this formula, and the first
-#: version of today's.
+#: The keys of ``meta`` for a run that has left a retired formula: the ``formula_label``
+#: until then, and the first version of today's formula.
 FIRST_FORMULA = "first_formula"
 FORMULA_SINCE = "formula_since"
 
@@ -76,10 +76,10 @@ def aggregation_as_begun(
 
 
 def dp_sgd_as_begun(experiment: Experiment, stored: Experiment) -> DpSgdTable | None:
-    """Returns the experiment's ``[dp_sgd]``, with the default of ``trainings`` that the retired
-    formulas had, if the noise of ``stored`` was chosen for it.
+    """Returns the experiment's ``[dp_sgd]``, with the default of ``trainings`` that the formulas up
+    to 5 had, if the noise of ``stored`` was chosen for it.
     """
-    earlier = with_formula(experiment, FORMULA - 1).planned_dp_sgd
+    earlier = with_formula(experiment, WHOLE_ROUNDS - 1).planned_dp_sgd
     is_kept = stored.has_rounds and earlier == without_retired(stored).dp_sgd
     return earlier if is_kept else experiment.dp_sgd
 

@@ -23,7 +23,7 @@ from fluffle.aggregator.coordinator.effects import (
 )
 from fluffle.aggregator.ledger.change_capture import Replicator
 from fluffle.aggregator.ledger.client_states import StateKey, delete_other_states, insert_states
-from fluffle.aggregator.ledger.earlier import FIRST_FORMULA, FORMULA_SINCE
+from fluffle.aggregator.ledger.earlier import FIRST_FORMULA, FORMULA_SINCE, formula_label
 from fluffle.aggregator.ledger.facts.failed_evaluations import FAILED_EVALUATIONS, FailedEvaluations
 from fluffle.aggregator.ledger.facts.totals import Traffic
 from fluffle.aggregator.ledger.machine_records import Faults, Stay, write_workers
@@ -52,7 +52,7 @@ from fluffle.aggregator.ledger.weights_retention import (
 from fluffle.aggregator.ledger.weights_store import WeightsStore, start_hashing
 from fluffle.aggregator.strategies.base import State, model_of
 from fluffle.aggregator.strategies.extras import is_built_in
-from fluffle.aggregator.strategies.methods.balanced.earlier import retired_formula, without_retired
+from fluffle.aggregator.strategies.methods.balanced.earlier import without_retired
 from fluffle.base.checkpoint_fields import saved_fields
 from fluffle.schemas import (
     Assignment,
@@ -296,7 +296,8 @@ class Ledger(RunEntry):
                 self._set(best=json.dumps([version, file, best[2]]))
             self._db.execute("DELETE FROM cache")
             self._add_entries(entries)
-            self._set(**{FIRST_FORMULA: retired_formula(stored), FORMULA_SINCE: version + 1})
+            earlier = formula_label(stored, self.meta)
+            self._set(**{FIRST_FORMULA: earlier, FORMULA_SINCE: version + 1})
             text = without_retired(stored).model_dump_json(exclude_none=True)
             self._set(experiment=text, buffer_file=buffer_file)
 

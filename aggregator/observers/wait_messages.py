@@ -111,7 +111,13 @@ class WaitLog(Observer):
         missing = [site for site in coordinator.experiment.residents if site not in counted]
         self._absent = [site for site in missing if self._state(site) in states]
         if new := [site for site in self._absent if site not in before]:
-            _log.warning(f"version {made.version} goes on without {self._listed(new)}")
+            line = f"version {made.version} goes on without {self._listed(new)}"
+            if (
+                coordinator.buffer.remembers
+                and not coordinator.admission.residents.keys().isdisjoint(new)
+            ):
+                line += ". An earlier update stands in for some rounds, and is then forgotten"
+            _log.warning(line)
 
     def _hangs(self, clients: Collection[str]) -> str:
         if not clients:

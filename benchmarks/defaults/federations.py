@@ -103,13 +103,21 @@ class Federation:
         return np.random.default_rng(self.seed).normal(0, 0.15, _ENDS[-1]).astype(np.float32)
 
     def trained(self, weights: np.ndarray, rows: np.ndarray, rng) -> np.ndarray:
+        return self.training(weights, rows, rng)[0]
+
+    def training(self, weights: np.ndarray, rows: np.ndarray, rng) -> tuple[np.ndarray, dict]:
+        """Returns the trained weights, and the metrics. As with Fluffle's engines, they are those
+        of the last epoch, and DP-SGD has none.
+        """
         (x, y), _ = images()
         orders = (rng.permutation(rows) for _ in range(self.epochs))
         count = -(-len(rows) // BATCH)
         batches = (order[number::count] for order in orders for number in range(count))
         mean = square = 0.0
+        losses = []
         for step, batch in enumerate(batches, 1):
-            gradient = self._gradient(weights, x[batch], y[batch], rng)
+            gradient, loss = self._gradient(weights, x[batch], y[batch], rng)
+            losses.append(loss)
             if self.optimizer == "SGD":
                 weights = weights - 0.2 * gradient
             else:
@@ -117,13 +125,14 @@ class Federation:
                 square = 0.999 * square + 0.001 * gradient * gradient
                 rate = 0.01 * (1 - 0.999**step) ** 0.5 / (1 - 0.9**step)
                 weights = weights - rate * mean / (np.sqrt(square) + 1e-7)
-        return weights
+        return weights, {} if self.noise_multiplier else {"loss": sum(losses[-count:]) / count}
 
-    def _gradient(self, weights, x, y, rng) -> np.ndarray:
+    def _gradient(self, weights, x, y, rng) -> tuple[np.ndarray, float]:
         if not self.noise_multiplier:
             return _gradient(weights, x, y)
         noise = self.noise_multiplier * CLIP_NORM * rng.standard_normal(weights.size, np.float32)
-        return _gradient(weights, x, y, CLIP_NORM) + noise / len(y)
+        gradient, loss = _gradient(weights, x, y, CLIP_NORM)
+        return gradient + noise / len(y), loss
 
     def accuracy(self, weights: np.ndarray) -> float:
         """Returns the test accuracy, with the classes' shares of all clients together."""
@@ -183,11 +192,14 @@ def _gradient(weights, x, y, clip_norm=None):
     hidden, logits = _forward(weights, x)
     errors = np.exp(logits - logits.max(1, keepdims=True))
     errors /= errors.sum(1, keepdims=True)
-    errors[np.arange(len(y)), y] -= 1
+    right = np.arange(len(y)), y
+    loss = -float(np.log(errors[right] + 1e-12).sum()) / len(y)
+    errors[right] -= 1
     errors /= len(y)
     back = errors @ _layers(weights)[2].T * (hidden > 0)
     if clip_norm:
         squares = _squares(back) * (1 + _squares(x)) + _squares(errors) * (1 + _squares(hidden))
         factors = clip_norm / np.maximum(clip_norm, len(y) * np.sqrt(squares))
         back, errors = factors * back, factors * errors
-    return np.concatenate([x.T @ back, back.sum(0), hidden.T @ errors, errors.sum(0)], axis=None)
+    parts = x.T @ back, back.sum(0), hidden.T @ errors, errors.sum(0)
+    return np.concatenate(parts, axis=None), loss

@@ -45,8 +45,9 @@ class Shops(fl.ArrayTask):
         return np.arange(self.sizes[int(client)])
 
     def train(self, weights, client, rng, state):
-        w = weights["w"] + self.pace * (self.optima[int(client)] - weights["w"])
-        return {"w": w.astype(np.float32)}, self.sizes[int(client)], {}, {}
+        way = self.optima[int(client)] - weights["w"]
+        w = (weights["w"] + self.pace * way).astype(np.float32)
+        return {"w": w}, self.sizes[int(client)], {"loss": float(self.pace @ way**2)}, {}
 
     def evaluate(self, weights):
         return {"loss": float(np.square(weights["w"] - self.optima.mean(0)).sum())}

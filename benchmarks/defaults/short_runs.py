@@ -85,10 +85,12 @@ class SmallTask(fl.ArrayTask):
 
     def train(self, weights, client, rng, state):
         x, y = self.x[int(client)], self.y[int(client)]
-        weights, moments = dict(weights), {}
+        weights, moments, losses = dict(weights), {}, []
         batches = np.concatenate([rng.permutation(len(x)) for _ in range(self.passes)])
         for step, rows in enumerate(batches.reshape(-1, BATCH), 1):
-            for name, gradient in self._gradients(weights, x[rows], y[rows]).items():
+            gradients, loss = self._gradients(weights, x[rows], y[rows])
+            losses.append(loss)
+            for name, gradient in gradients.items():
                 if self.has_adam:
                     mean, square = moments.get(name, (0.0, 0.0))
                     mean, square = 0.9 * mean + 0.1 * gradient, 0.999 * square + gradient**2 / 1000
@@ -96,10 +98,10 @@ class SmallTask(fl.ArrayTask):
                     bias = (1 - 0.999**step) ** 0.5 / (1 - 0.9**step)
                     gradient = bias * mean / (np.sqrt(square) + 1e-7)
                 weights[name] = weights[name] - self.rate * gradient
-        return weights, len(x), {}, {}
+        return weights, len(x), {"loss": float(np.mean(losses[-len(x) // BATCH :]))}, {}
 
     def _gradients(self, weights, x, y):
-        """Also updates the running statistics."""
+        """Returns the gradients and the loss, and updates the running statistics."""
         hidden = x
         if "u" in weights:
             z = x @ weights["u"]
@@ -109,7 +111,8 @@ class SmallTask(fl.ArrayTask):
                 deviation = np.sqrt(z.var(0) + 1e-3)
                 z = (z - z.mean(0)) / deviation
             hidden = np.maximum(z * weights.get("gain", 1) + weights["c"], 0)
-        errors = (self._outputs(weights, hidden) - y) * (1 if self.classifies else 2) / len(x)
+        outputs = self._outputs(weights, hidden)
+        errors = (outputs - y) * (1 if self.classifies else 2) / len(x)
         found = {"w": hidden.T @ errors, "b": errors.sum(0)}
         if "u" in weights:
             back = errors @ weights["w"].T * (hidden > 0)
@@ -119,7 +122,12 @@ class SmallTask(fl.ArrayTask):
                 back = back * weights["gain"]
                 back = (back - back.mean(0) - z * (back * z).mean(0)) / deviation
             found["u"] = x.T @ back
-        return found
+        return found, self._loss(outputs, y)
+
+    def _loss(self, outputs, y):
+        if self.classifies:
+            return float(-np.log((outputs * y).sum(-1) + 1e-9).mean())
+        return float(np.mean((outputs - y) ** 2))
 
     def _outputs(self, weights, hidden):
         z = hidden @ weights["w"] + weights["b"]
@@ -135,10 +143,7 @@ class SmallTask(fl.ArrayTask):
             if "gain" in weights:
                 z = weights["gain"] * (z - weights["mean"]) / np.sqrt(weights["variance"] + 1e-3)
             hidden = np.maximum(z + weights["c"], 0)
-        outputs = self._outputs(weights, hidden)
-        if self.classifies:
-            return {"loss": float(-np.log((outputs * self.y).sum(-1) + 1e-9).mean())}
-        return {"loss": float(np.mean((outputs - self.y) ** 2))}
+        return {"loss": self._loss(self._outputs(weights, hidden), self.y)}
 
     def fedavg(self, cohorts, rng):
         """Yields the weights after each round."""

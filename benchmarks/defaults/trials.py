@@ -136,7 +136,8 @@ class DefaultRun:
             return
         self.idle.pop(client, None)
         base = self.model.tensors[KEY]
-        delta = federation.trained(base, self.rows[number], self.rng) - base
+        trained, metrics = federation.training(base, self.rows[number], self.rng)
+        delta = trained - base
         if number == 0 and federation.event == "broken":
             delta *= BROKEN
         update = ClientUpdate(
@@ -149,6 +150,7 @@ class DefaultRun:
             worker=client,
             sends="delta",
             examples=len(self.rows[number]),
+            metrics=metrics,
             tensors=self.compressor.sent(number, delta),
         )
         self.send(update, federation.durations(self.rng)[number])

@@ -23,7 +23,9 @@ from fluffle.schemas.table_base import (
 
 #: The strategy of an experiment that names none, and the number of its rule.
 DEFAULT = "balanced"
-FORMULA: Final = 6
+FORMULA: Final = 7
+#: From this formula on, a round makes one version.
+WHOLE_ROUNDS: Final = 6
 #: How long a version waits for clients that do not begin, if ``deadline_s`` is not set.
 DEADLINE_S = 10.0
 ROBUST = ("median", "trimmed-mean", "krum", "multi-krum")

@@ -55,7 +55,7 @@ def test_a_run_changes_its_rule_once_and_counts_its_open_buffer(name: str, said:
     first = ask(run, f"SELECT update_id FROM updates WHERE version = {len(before)}")
     assert {*buffered} <= {*first}
     assert not any(file.exists() for file in cached)
-    assert fl.load(run).experiment.aggregation.formula == 6
+    assert fl.load(run).experiment.aggregation.formula == 7
     assert asked("verify", run)["problems"] == []
     code, _, err = fluffle("verify", run, "--replay")
     assert (code, f"before version {len(before)}" in err) == (2, True)
@@ -130,7 +130,7 @@ def test_a_sweep_averages_no_two_formulas() -> None:
     rows = fl.Sweep(sweep).table_rows()
     assert [row["seeds"] for row in rows] == [1, 1, 1]
     since = meta_of(sweep / "epochs=1,seed=43")["formula_since"]
-    assert [row["formula"] for row in rows] == ["5", f"5, and 6 from version {since}", "6"]
+    assert [row["formula"] for row in rows] == ["5", f"5, and 7 from version {since}", "7"]
     code, out, err = fluffle("results", sweep, "--format", "markdown")
     assert (code, f"from version {since}" in out) == (0, True), err
 
@@ -172,3 +172,14 @@ def test_a_private_run_keeps_the_trainings_for_which_its_noise_was_chosen(
         assert site_settings(Plan.of(continued, "delta")) == approved
         assert difference_of(stored, with_original_defaults(longer, stored)) == "dp_sgd.trainings"
         stored = Experiment.stored(continued.model_dump_json(exclude_none=True))
+
+
+def test_a_private_run_of_formula_6_keeps_its_plan() -> None:
+    tables = {"task": {"clients": 10}, "dp_sgd": {"epsilon": 1.0, "clip_norm": 1.0}}
+    given = Experiment.model_validate(tables)
+    document = given.model_dump(mode="json", exclude_none=True)
+    document["aggregation"]["formula"] = 6
+    stored = Experiment.stored(json.dumps(document))
+    continued = with_original_defaults(given, stored)
+    assert difference_of(stored, continued) is None
+    assert Plan.of(stored, "delta") == Plan.of(continued, "delta") == Plan.of(given, "delta")

@@ -3,7 +3,7 @@ Because of them, each algorithm reads like its paper.
 """
 
 import hashlib
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import ClassVar, Literal
@@ -304,6 +304,7 @@ def server_step(
     block: int | None = None,
     exact: Callable[[str], Array] | None = None,
     terms: int = 0,
+    others: Mapping[str, ServerOptimizer] | None = None,
 ) -> State:
     """Returns the next state after one step of the server optimizer, with an empty buffer.
 
@@ -314,6 +315,7 @@ def server_step(
     works in slices of ``block`` numbers, so that temporary arrays stay in the cache.
 
     terms: of how many arrays a slice is made, if several threads may compute slices at once.
+    others: the tensors that have another optimizer, with the same slots.
     """
     following: State = {k: a for k, a in state.items() if k.startswith("server/")}
     slices: list[tuple[str, slice]] = []
@@ -329,7 +331,7 @@ def server_step(
         else:
             names = slots_of(key)
             kept = {s: state[n].reshape(-1)[part].astype(np.float64) for s, n in names.items()}
-            w, keep = optimizer.apply(w, delta(key, part), kept)
+            w, keep = (others or {}).get(key, optimizer).apply(w, delta(key, part), kept)
             for slot, array in keep.items():
                 following[names[slot]].reshape(-1)[part] = array
         new = following[_MODEL + key].reshape(-1)[part]

@@ -8,7 +8,7 @@ import pytest
 
 from fluffle.aggregator.ledger.view import open_ledger
 from fluffle.aggregator.strategies.arithmetic.state_operations import entry_of
-from fluffle.aggregator.strategies.base import model_of
+from fluffle.aggregator.strategies.base import model_of, unwrap_strategy
 from fluffle.aggregator.strategies.methods.balanced.cache_entries import SAMPLE_BYTES, last_deltas
 from fluffle.aggregator.strategies.methods.balanced.strategy import (
     MAX_CLIENTS,
@@ -34,9 +34,10 @@ def balanced(clients, max_cache_bytes=MB):
     return Balanced(clients, max_cache_bytes, is_split=True)
 
 
-def update(client, delta, examples=10):
+def update(client, delta, examples=10, loss=None):
     tensors = {KEY: np.atleast_1d(np.asarray(delta, float))}
-    return SimpleNamespace(client=client, examples=examples, tensors=tensors)
+    metrics = {} if loss is None else {"loss": float(loss)}
+    return SimpleNamespace(client=client, examples=examples, tensors=tensors, metrics=metrics)
 
 
 def step(strategy, state, *updates, staleness=0):
@@ -66,6 +67,11 @@ class Site:
     def delta(self, w):
         return -0.2 * self.x.T @ (self.x @ w - self.y) / len(self.y)
 
+    def update(self, w):
+        """The loss is the delta's squared length, which also fits if a test replaces ``delta``."""
+        delta = self.delta(w)
+        return update(self.name, delta, len(self.y), delta @ delta)
+
 
 def optimum(sites):
     x = np.vstack([site.x for site in sites])
@@ -84,9 +90,9 @@ def path(strategy, sites, seconds, spoil=lambda site, now, delta: delta, feature
         site = sites[number]
         if now >= site.silent_from:
             continue
-        delta = spoil(site, now, site.delta(versions[base]))
-        staleness = len(versions) - 1 - base
-        state = strategy.accept(state, update(site.name, delta, len(site.y)), staleness)
+        sent = site.update(versions[base])
+        sent.tensors[KEY] = spoil(site, now, sent.tensors[KEY])
+        state = strategy.accept(state, sent, len(versions) - 1 - base)
         buffered += 1
         if buffered % 3 == 0:
             state = strategy.step(state)
@@ -110,10 +116,11 @@ def test_the_model_ends_at_the_pooled_optimum_when_speeds_differ_a_hundredfold(s
 
 
 @pytest.mark.slow
-def test_a_silent_site_keeps_its_weight():
+def test_a_silent_site_keeps_its_weight_for_a_while_and_is_then_forgotten():
     sites = [Site(0, 50, 1), Site(1, 50, 2), Site(2, 50, 3), Site(3, 500, 10)]
     sites[-1].silent_from = 1000
-    assert distance(path(balanced(4), sites, 1200)[-1], optimum(sites)) < 0.02
+    assert distance(path(balanced(4), sites, 1060)[-1], optimum(sites)) < 0.02
+    assert distance(path(balanced(4), sites, 1400)[-1], optimum(sites[:-1])) < 0.02
 
 
 @pytest.mark.slow
@@ -183,7 +190,7 @@ def path_in_rounds(strategy, sites, rounds, features):
     state = strategy.init({KEY: np.zeros(features)})
     versions = [weights(state)]
     for _ in range(rounds):
-        sent = [update(site.name, site.delta(versions[-1])) for site in sites]
+        sent = [site.update(versions[-1]) for site in sites]
         state = step(strategy, state, *sent)
         versions.append(weights(state))
     return np.array(versions)
@@ -194,19 +201,23 @@ def noisy_path(strategy, seed, stiffness, valley_end):
     optimum. A training goes the part ``stiffness`` of the way to it.
     """
     rng = np.random.default_rng(seed)
-    parts, best = np.array([0.002] + [stiffness] * 3), np.array([valley_end, 0, 0, 0])
-    site = Site(0, 10, 1)
-    site.delta = lambda w: parts * (best + rng.normal(size=4) * [0, 1, 1, 1] - w)
+    parts, best = np.array([0.002] + [stiffness] * 3), np.array([-valley_end, 0, 0, 0])
+
+    def trained(w):
+        way = best + rng.normal(size=4) * [0, 1, 1, 1] - w
+        return update("a", parts * way, loss=parts @ way**2)
+
+    site = SimpleNamespace(update=trained)
     return path_in_rounds(strategy, [site], 80, 4)
 
 
 def test_noise_does_not_stop_the_momentum_in_a_long_valley():
-    ends = [noisy_path(Balanced(0, share=0.3), seed, 0.1, 50)[-1, 0] for seed in range(10)]
+    ends = [noisy_path(Balanced(0), seed, 0.1, 50)[-1, 0] * -1 for seed in range(10)]
     assert np.median(ends) > 3 * 50 * (1 - 0.998**80)  # three times FedAvg's way
 
 
 def test_a_valley_does_not_make_the_momentum_amplify_strong_noise():
-    paths = [noisy_path(Balanced(0, share=0.3), seed, 0.9, 300)[40:, 1:] for seed in range(10)]
+    paths = [noisy_path(Balanced(0), seed, 0.9, 300)[40:, 1:] for seed in range(10)]
     assert np.std(paths) < 1.3 * (0.9 / 1.1) ** 0.5  # FedAvg's deviation
 
 
@@ -220,13 +231,14 @@ def errors_with(compression, part, rounds=30, features=400, **aggregation):
     optima = rng.normal(0, 2, features) + rng.normal(0, 1, (10, features))
 
     def site(number):
-        def delta(w):
+        def trained(w):
             exact = {KEY: part * (optima[number] - w)}
             sent, made.kept = transforms.apply(steps, exact, transforms.Draws(rng, rng), made.kept)
-            return transforms.restore(steps, sent, spec(exact))[KEY]
+            delta = transforms.restore(steps, sent, spec(exact))[KEY]
+            return update(made.name, delta, loss=distance(optima[number], w) ** 2)
 
         made = Site(number, 10, 1)
-        made.delta, made.kept = delta, {}
+        made.update, made.kept = trained, {}
         return made
 
     strategy, sites = make_strategy(experiment), [*map(site, range(10))]
@@ -237,7 +249,7 @@ def errors_with(compression, part, rounds=30, features=400, **aggregation):
     theirs = np.zeros(features)
     sites = [*map(site, range(10))]
     for _ in range(rounds):
-        theirs += np.mean([one.delta(theirs) for one in sites], 0)
+        theirs += np.mean([one.update(theirs).tensors[KEY] for one in sites], 0)
     best = optima.mean(0)
     return distance(np.array([ours[-1], theirs]), best) / np.linalg.norm(best)
 
@@ -246,7 +258,7 @@ def errors_with(compression, part, rounds=30, features=400, **aggregation):
 @pytest.mark.parametrize("keys", [{}, {"quorum": 3}], ids=str)
 def test_with_compression_the_model_gets_as_far_as_in_rounds(compression, keys):
     ours, theirs = errors_with(compression, part=0.02, **keys)
-    assert 1 - ours > (0.85 if keys else 0.95) * (1 - theirs)  # a quorum shortens the steps
+    assert 1 - ours > 0.95 * (1 - theirs)
 
 
 @pytest.mark.parametrize("compression", [TOP | {"share": 0.5}, RANDOM], ids=["top", "random"])
@@ -270,8 +282,8 @@ def test_steps_that_turn_back_are_those_of_fedavg(remembered, rate):
     strategy = Balanced(remembered, rate=rate)
     state = strategy.init({KEY: np.zeros(1)})
     expected = 0.0
-    for first, second in [(1, 5), (-2, 3), (4, -7), (-1, -1), (3, -1), (-2, -2)]:
-        state = step(strategy, state, update("a", first, 30), update("b", second, 10))
+    for loss, (first, second) in enumerate([(-1, -5), (2, -3), (-4, 7), (1, 1), (-3, 1), (2, 2)]):
+        state = step(strategy, state, update("a", first, 30, -loss), update("b", second, 10, -loss))
         expected += rate * (0.75 * first + 0.25 * second)
         assert weights(state) == pytest.approx([expected])
 
@@ -282,7 +294,7 @@ def test_a_quorum_changes_no_model_with_which_a_round_ends(remembered):
     whole, split = Balanced(remembered), Balanced(remembered, is_split=True)
     states = [strategy.init({KEY: np.zeros(FEATURES)}) for strategy in (whole, split)]
     for _ in range(8):
-        sent = [update(site.name, site.delta(weights(states[0])), len(site.y)) for site in sites]
+        sent = [site.update(weights(states[0])) for site in sites]
         states[0] = step(whole, states[0], *sent)
         for number in range(4):
             states[1] = step(split, states[1], *sent[number::4], staleness=number)
@@ -298,7 +310,7 @@ def test_a_small_quorum_on_two_slots_does_not_make_the_model_swing(remembered):
     versions = [weights(state)]
     for turn in range(600):
         site, base = sites[turn % 10], max(0, turn - 2) // 3
-        sent = update(site.name, site.delta(versions[base]))
+        sent = site.update(versions[base])
         state = strategy.accept(state, sent, len(versions) - 1 - base)
         if turn % 3 == 2:
             state = strategy.step(state)
@@ -312,13 +324,60 @@ def test_equal_deltas_get_momentum_but_noise_hardly_any():
     rng = np.random.default_rng(0)
     strategy = Balanced(0)
     ends = []
-    for draw in (np.ones, lambda size: rng.normal(size=size)):
+    for draw in (lambda size: -np.ones(size), lambda size: rng.normal(size=size)):
         state = strategy.init({KEY: np.zeros(1000)})
-        for _ in range(100):
-            state = step(strategy, state, update("a", draw(1000)))
+        for number in range(100):
+            state = step(strategy, state, update("a", draw(1000), loss=-number))
         ends.append(np.sqrt(np.mean(weights(state) ** 2)))
     assert 5 * 100 < ends[0] < 10 * 100
     assert ends[1] < 1.5 * 100**0.5
+
+
+def after_equal_deltas(strategy, losses, delta=-1.0):
+    """Returns the weight as a multiple of FedAvg's."""
+    state = strategy.init({KEY: np.zeros(1)})
+    for loss in losses:
+        state = step(strategy, state, update("a", delta, loss=loss))
+    return weights(state).item() / (delta * len(losses))
+
+
+@pytest.mark.parametrize("remembered", [0, 1])
+@pytest.mark.parametrize("loss", [None, 1.0, np.nan, np.inf, 1e308])
+def test_without_a_falling_loss_the_step_is_that_of_fedavg(remembered, loss):
+    assert after_equal_deltas(Balanced(remembered), [loss] * 20) == 1
+    assert after_equal_deltas(Balanced(remembered), range(20)) == 1
+    assert after_equal_deltas(Balanced(remembered), range(0, -20, -1)) > 2
+
+
+def test_an_array_without_negative_values_gets_no_momentum():
+    assert after_equal_deltas(Balanced(0), range(0, -20, -1), delta=1.0) == 1
+
+
+def test_the_momentum_returns_after_new_data_have_raised_the_loss():
+    before, after = [*np.linspace(1, 0, 30)], [*np.linspace(9, 5, 300)]
+    assert after_equal_deltas(Balanced(0), before + after) > 4
+
+
+@pytest.mark.parametrize(
+    "tables",
+    [
+        {"privacy": {"clip_norm": 10.0, "noise_multiplier": 1e-9}},
+        {"dp_sgd": {"clip_norm": 1.0, "epsilon": 1.0}},
+    ],
+    ids=["privacy", "dp_sgd"],
+)
+def test_a_private_model_does_not_depend_on_the_losses(tables):
+    strategy = unwrap_strategy(make_strategy(Experiment.model_validate(tables)))
+    assert after_equal_deltas(strategy, range(0, -20, -1)) == 1
+
+
+def test_a_withdrawn_site_leaves_nothing_in_the_momentum():
+    strategy = Balanced(2)
+    state = strategy.init({KEY: np.zeros(1)})
+    for number in range(10):
+        state = step(strategy, state, update("a", -1, loss=-number), update("b", -1, loss=-number))
+    following = step(strategy, without_sites(state, ["b"]), update("a", -1, loss=-10))
+    assert weights(following) - weights(state) == pytest.approx([-1])
 
 
 def test_two_updates_of_a_client_in_one_buffer_count_as_their_mean():
@@ -332,7 +391,7 @@ def test_a_site_that_has_left_pulls_in_no_further_version():
     strategy = balanced(2)
     state = step(strategy, strategy.init({KEY: np.zeros(1)}), update("a", -1), update("b", 1))
     buffered = strategy.accept(dict(state), update("b", 1), 0)
-    assert weights(strategy.step(without_sites(buffered, ["b"]))) == pytest.approx([0])
+    assert weights(strategy.step(without_sites(buffered, ["b"]))) == pytest.approx([-1])
     assert weights(strategy.step(without_sites(buffered, ["a", "b"]))) == pytest.approx([0])
     following = step(strategy, without_sites(state, ["b"]), update("a", -1))
     assert weights(following) == pytest.approx([-1])

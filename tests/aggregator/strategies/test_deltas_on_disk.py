@@ -49,7 +49,7 @@ def strategy_of(clients, disk=ROOMY, **keys):
 def note_of(strategy):
     state = {"model/trainable/0": HUGE["trainable/0"]}
     if strategy.space.obstacle(HUGE) is None:
-        state[balanced.LIMITS] = np.zeros(2)
+        state[balanced.CAPACITY] = np.zeros(2)
     return memory_note(strategy, state)
 
 

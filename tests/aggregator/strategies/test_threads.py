@@ -22,7 +22,8 @@ def after_rounds(strategy):
     state = strategy.init(tensors())
     for _ in range(2):
         updates = [
-            SimpleNamespace(client=str(i), examples=i + 1, tensors=tensors()) for i in range(6)
+            SimpleNamespace(client=str(i), examples=i + 1, tensors=tensors(), metrics={})
+            for i in range(6)
         ]
         state = strategy.step(strategy.accept_all(state, [(update, 0) for update in updates]))
     return tensors_sha256(state)

@@ -43,9 +43,8 @@ class DeltaFacts:
     #: The round in which it has arrived, and by how many rounds it was late.
     round: float
     lag: float
-    #: The L2 norm of the delta, and that of the client's delta before; 0 if there is none.
+    #: The L2 norm of the delta.
     length: float
-    earlier_length: float
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,21 +1,15 @@
 """A round's mean delta from the last delta of every client, so that a late client keeps its share::
 
-    mean = t sum_i p_i a_i Delta_i / max(sum_i p_i a_i, P, 2/3)
+    mean = sum_i p_i a_i Delta_i / max(sum_i p_i a_i, P, 2/3)
 
 p_i is the client's share of the examples, and P is that of the clients that have answered in this
-round. a_i is 1 for a delta that is in time. For an older one, it is r^2 times the part that is
-still ahead. r is the length of this round's deltas as a part of their clients' earlier ones, but at
-most 1. It is 1 for a delta that opposes the new ones: they may have shrunk only because the model
-has moved away from this client. If the model stands still, all a_i are 1, so the model ends where
-FedAvg ends, however rarely a client answers.
+round. a_i is the part of the delta that is still ahead of the model. If the model stands still, all
+a_i are 1, so the model ends where FedAvg ends, however slow a client is. The step is damped as in
+``round_step``, but never below the part of the mean that the model has not gone yet.
 
-t rises to 1 as a round reaches the usual *turnout*, and at least a half. So a few clients make only
-a short step. They also get little momentum: the others' old deltas keep their direction, however
-far the model goes. Absent clients lower it too, because the model would otherwise forget them
-sooner.
-
-A delta stays until its client answers again or leaves the run. A delta that is ``UNUSUAL`` times as
-long as expected counts in one version and is not remembered, so it does its harm only once.
+A delta stays until its client answers again, leaves the run, or is ``ABSENT`` times as late as it
+was last time. A delta that is ``UNUSUAL`` times as long as expected counts in one version and is
+not remembered, so it does its harm only once.
 
 A run with few clients may exceed the default of ``max_cache_mb``, but only if the disk has room and
 the aggregator runs without ``--replicate``. If more sites join later than there is room for, the
@@ -50,7 +44,7 @@ from fluffle.aggregator.strategies.methods.balanced.cache_entries import (
     pop_departed,
     with_entries,
 )
-from fluffle.aggregator.strategies.methods.balanced.round_step import Mean, Round
+from fluffle.aggregator.strategies.methods.balanced.round_step import Mean, Round, damping
 from fluffle.schemas import Tensors
 from fluffle.schemas.rows import row_of, sum_on_device
 from fluffle.schemas.tensors import Array
@@ -60,11 +54,13 @@ UNUSUAL = 3.0
 _PEERS = 64
 #: With less, a small client's new delta could take the place of a large client's old one.
 LEAST_DIVISOR = 2 / 3
-#: A client counts as absent if it has not answered for so many rounds.
-ABSENT_ROUNDS = 4
-#: The number of all clients, and of the deltas that may be remembered. The state has these numbers,
-#: because a replay needs those of the run's start, whoever joins later.
-LIMITS = "server/course"
+#: A client is forgotten after this multiple of the rounds that its last training took.
+ABSENT = 10
+#: If a set quorum or deadline makes a version with a lower P, a momentum would make it swing.
+FULL_ROUND = 0.75
+#: How many deltas may be remembered. The state has this number, because a replay needs that of the
+#: run's start, whoever joins later.
+CAPACITY = "server/capacity"
 
 #: Deltas, each with its factor in a step.
 Terms = list[tuple[float, Tensors]]
@@ -76,7 +72,7 @@ class LastDeltas:
     def __init__(self, state: State) -> None:
         self._state = dict(state)
         gone = pop_departed(self._state)
-        self._clients, self._capacity = map(int, state[LIMITS].tolist())
+        self._capacity = int(state[CAPACITY].item())
         self._model = model_of(state)
         new = new_deltas(state)
         self._round = Round.of(state, (one.staleness for one in new.values()))
@@ -85,34 +81,28 @@ class LastDeltas:
         staying = [entry for entry in new if entry not in gone]
         on_host = sum(not row_of(new[entry].tensors) for entry in staying)
         sizes = [array.size for array in self._model.values()]
-        entries = map_in_threads(lambda e: self._entry_for(e, new[e]), staying, sizes, on_host)
+        entries = map_in_threads(lambda e: self._entry_for(new[e]), staying, sizes, on_host)
         self._changed = dict(zip(staying, entries, strict=True))
         self._unusual = self._set_unusual_aside()
         self._has_lost_site = any(self._before[e].facts.examples for e in gone & {*self._before})
-        self._forget(gone)
+        self._forget(gone | self._absent())
 
     def step(self, rate: float) -> State:
         """Returns the state of the next version."""
-        numbers = replace(self._round.numbers, turnout=self._turnout())
+        numbers = self._round.numbers
         if self._unusual or self._has_lost_site:
             numbers = replace(numbers, drops_momentum=1.0)
-        lags = [(last.facts.lag, last.facts.examples) for last in self._counting.values()]
-        turnout = numbers.turnout / max(0.5, numbers.usual_turnout)
-        weight = min(self._round.weight_for(lags), turnout)
-        deltas = {e: self._unusual.get(e, last) for e, last in self._counting.items()}
-        factors = self._factors([last for last in deltas.values() if last.tensors], weight)
-        step = np.zeros_like(self._round.start)
-        for factor, last in factors:
-            step += factor * last.sample
+        counting = (self._unusual.get(entry, last) for entry, last in self._counting.items())
+        deltas = [last for last in counting if last.tensors]
+        factors = [pair for pair in zip(self._factors(deltas), deltas, strict=True) if pair[0]]
         terms = [(factor, last.tensors) for factor, last in factors]
         shares = self._value_shares()
         _, heaviest = max(shares, key=lambda pair: pair[0])
-        news = min(1.0, numbers.turnout / (1.0 if self._round.is_split else LEAST_DIVISOR))
         summed = sum_on_device(terms, {})
         mean = Mean(
             lambda key, part: summed[key].reshape(-1)[part] if summed else _sum(terms, key, part),
-            step,
-            trust=weight * self._presence() * news * news,
+            self._sampled((factor, last.sample) for factor, last in factors),
+            allows_momentum=not self._round.is_split or self._turnout() >= FULL_ROUND,
             value=lambda key, part: _sum(shares, key, part),
             exact=heaviest.__getitem__,
             terms=1 if summed else len(terms),
@@ -134,49 +124,40 @@ class LastDeltas:
     def _share(self, last: LastDelta) -> float:
         return last.facts.examples / self._examples
 
-    def _answered(self) -> list[LastDelta]:
-        return [last for last in self._counting.values() if last.facts.round == self._number]
-
-    def _age(self, last: LastDelta) -> float:
-        return self._number - last.facts.round + last.facts.lag // 1
-
     def _turnout(self) -> float:
-        """Returns the share of the examples, or else of the clients, that has answered."""
-        answered = self._answered()
-        share = math.fsum(map(self._share, answered))
-        return min(1.0, max(share, len(answered) / self._clients))
+        """Returns P."""
+        answered = (last for last in self._counting.values() if last.facts.round == self._number)
+        return math.fsum(map(self._share, answered))
 
-    def _presence(self) -> float:
-        since = self._number - ABSENT_ROUNDS
-        absent = (last for last in self._counting.values() if last.facts.round < since)
-        return max(0.0, 1 - 2 * math.fsum(map(self._share, absent)))
+    def _absent(self) -> set[str]:
+        return {
+            entry
+            for entry, last in self._with_examples().items()
+            if self._number - last.facts.round > ABSENT * (1 + last.facts.lag)
+        }
 
-    def _shrinkage(self) -> float:
-        """Returns r."""
-        known = [last for last in self._answered() if last.facts.earlier_length]
-        now = math.fsum(self._share(last) * last.facts.length for last in known)
-        before = math.fsum(self._share(last) * last.facts.earlier_length for last in known)
-        return now / before if now < before else 1.0
-
-    def _factors(self, deltas: list[LastDelta], weight: float) -> list[tuple[float, LastDelta]]:
-        """Returns the deltas that move the model, each with its factor."""
+    def _factors(self, deltas: list[LastDelta]) -> list[float]:
+        """Returns the factor of each delta in the step."""
         start = self._round.start
-        shrinkage = self._shrinkage()
-        fresh = np.zeros_like(start)
-        for last in deltas:
-            if not self._age(last):
-                fresh += self._share(last) * last.sample
-        parts = []
-        for last in deltas:
-            part = self._share(last) * part_ahead(last.sample, start - last.base)
-            if self._age(last) and dot(last.sample, fresh) >= 0:
-                part *= shrinkage * shrinkage
-            parts.append(part)
-        answered = math.fsum(map(self._share, self._answered()))
-        divisor = max(math.fsum(parts), answered, LEAST_DIVISOR)
-        return [(weight * p / divisor, last) for p, last in zip(parts, deltas, strict=True) if p]
+        parts = [self._share(last) * part_ahead(last.sample, start - last.base) for last in deltas]
+        divisor = max(math.fsum(parts), self._turnout(), LEAST_DIVISOR)
+        factors = [part / divisor for part in parts]
+        weight = damping((last.facts.lag, last.facts.examples) for last in self._counting.values())
+        if weight < 1:
+            weight = max(weight, self._not_gone(deltas, factors))
+        return [weight * factor for factor in factors]
 
-    def _entry_for(self, entry: str, new: NewDelta) -> LastDelta:
+    def _not_gone(self, deltas: list[LastDelta], factors: list[float]) -> float:
+        """Returns by which part the mean is longer than the model's way since the deltas' bases."""
+        way = self._sampled((self._share(last), self._round.start - last.base) for last in deltas)
+        mean = self._sampled(zip(factors, (last.sample for last in deltas), strict=True))
+        gone, whole = dot(way, way), dot(mean, mean)
+        return 1 - math.sqrt(gone / whole) if gone < whole else 0.0
+
+    def _sampled(self, terms: Iterable[tuple[float, Sum]]) -> Sum:
+        return sum((factor * one for factor, one in terms), np.zeros_like(self._round.start))
+
+    def _entry_for(self, new: NewDelta) -> LastDelta:
         trained = (a for key, a in sorted(new.tensors.items()) if not is_non_trainable(key))
         row = row_of(new.tensors)
         facts = DeltaFacts(
@@ -184,7 +165,6 @@ class LastDeltas:
             round=self._number,
             lag=self._round.lag_of(new.staleness),
             length=math.sqrt(row.square if row else math.fsum(map(squared_norm, trained))),
-            earlier_length=self._before[entry].facts.length if entry in self._before else 0.0,
         )
         base = self._round.base_of(new.staleness)
         last = LastDelta(facts, new.tensors, sample(new.tensors, self._model), base)

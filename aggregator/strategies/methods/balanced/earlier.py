@@ -1,4 +1,4 @@
-"""Continues a run that has begun with one of the formulas 1 to 5, from its newest model."""
+"""Continues a run that has begun with one of the formulas 1 to 6, from its newest model."""
 
 from fluffle.aggregator.strategies.arithmetic.state_operations import (
     add_all_to_buffer,
@@ -6,10 +6,10 @@ from fluffle.aggregator.strategies.arithmetic.state_operations import (
 )
 from fluffle.aggregator.strategies.base import State, Strategy, model_of
 from fluffle.aggregator.strategies.methods.balanced.cache_entries import NEW, new_deltas
-from fluffle.aggregator.strategies.methods.balanced.delta_cache import LIMITS
+from fluffle.aggregator.strategies.methods.balanced.delta_cache import CAPACITY
 from fluffle.aggregator.strategies.methods.balanced.strategy import has_delta_cache
 from fluffle.schemas import Experiment
-from fluffle.schemas.tables.aggregation import DEFAULT, FORMULA
+from fluffle.schemas.tables.aggregation import DEFAULT, FORMULA, WHOLE_ROUNDS
 
 #: What means the same in all formulas.
 _KEPT = ("buffer/", "server/plateau")
@@ -37,9 +37,11 @@ def without_retired(experiment: Experiment) -> Experiment:
     """Returns the experiment with today's formula. It keeps the number of trainings for which its
     noise was chosen, although the default of this number follows the formula.
     """
-    if retired_formula(experiment) is None:
+    if (formula := retired_formula(experiment)) is None:
         return experiment
-    return with_formula(experiment.model_copy(update={"dp_sgd": experiment.planned_dp_sgd}))
+    if formula < WHOLE_ROUNDS:
+        experiment = experiment.model_copy(update={"dp_sgd": experiment.planned_dp_sgd})
+    return with_formula(experiment)
 
 
 def state_after(retired: State, strategy: Strategy) -> State:
@@ -47,7 +49,7 @@ def state_after(retired: State, strategy: Strategy) -> State:
     state = strategy.init(model_of(retired))
     state |= {key: array for key, array in retired.items() if key.startswith(_KEPT)}
     if "buffer/weight" in state:  # a sum cannot be split into its clients' deltas
-        state.pop(LIMITS, None)
+        state.pop(CAPACITY, None)
     if has_delta_cache(state):
         return state
     deltas = new_deltas(state).values()

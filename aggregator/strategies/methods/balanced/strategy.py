@@ -26,14 +26,14 @@ from fluffle.aggregator.strategies.base import (
 )
 from fluffle.aggregator.strategies.methods.balanced.cache_entries import add_new, mark_departed
 from fluffle.aggregator.strategies.methods.balanced.cache_space import CacheSpace
-from fluffle.aggregator.strategies.methods.balanced.delta_cache import LIMITS, LastDeltas
-from fluffle.aggregator.strategies.methods.balanced.round_step import first_round
+from fluffle.aggregator.strategies.methods.balanced.delta_cache import CAPACITY, LastDeltas
+from fluffle.aggregator.strategies.methods.balanced.round_step import first_round, note_loss
 from fluffle.aggregator.strategies.methods.balanced.round_sum import add_to_sum, step_by_sum
 from fluffle.aggregator.strategies.methods.fedopt import FedOpt
 from fluffle.base.sizes import MB
 from fluffle.schemas import ClientUpdate, Experiment, Tensors
 from fluffle.schemas.table_base import Positive
-from fluffle.schemas.tables.aggregation import FORMULA
+from fluffle.schemas.tables.aggregation import FORMULA, WHOLE_ROUNDS
 
 #: Each round writes a file for every client that has answered, so their number is limited.
 MAX_CLIENTS = 2000
@@ -51,8 +51,8 @@ class Balanced(Plain, Summing):
     by_examples: bool = True
     #: Whether a round can have several versions.
     is_split: bool = False
-    #: The part of all clients that train at the same time.
-    share: float = 1.0
+    #: False if the model must not depend on the clients' losses, because no noise covers them.
+    reads_losses: bool = True
     #: None: all deltas are in memory.
     disk: Disk | None = None
 
@@ -65,11 +65,13 @@ class Balanced(Plain, Summing):
         """Returns the state at version 0. It decides for the whole run whether to remember."""
         state = first_round(weights, self.is_split)
         if self.clients and not self.space.obstacle(weights):
-            state[LIMITS] = np.array([self.clients, self.space.capacity(weights)], np.float64)
+            state[CAPACITY] = np.array(self.space.capacity(weights), np.float64)
         return state
 
     def accept_all(self, state: State, updates: Sequence[tuple[ClientUpdate, int]]) -> State:
         """Add the updates to the buffer."""
+        for update, _ in updates if self.reads_losses else ():
+            note_loss(state, update)
         if not has_delta_cache(state):
             return add_to_sum(state, updates, self.by_examples)
         for update, staleness in updates:
@@ -80,12 +82,12 @@ class Balanced(Plain, Summing):
         """Make the next version."""
         if has_delta_cache(state):
             return LastDeltas(state).step(self.rate)
-        return step_by_sum(state, self.rate, self.share)
+        return step_by_sum(state, self.rate)
 
 
 def has_delta_cache(state: State) -> bool:
     """Returns whether this is the state of a run that remembers its clients' last deltas."""
-    return LIMITS in state
+    return CAPACITY in state
 
 
 def without_sites(state: State, sites: Collection[str]) -> State:
@@ -108,7 +110,8 @@ def memory_note(strategy: Strategy, state: State) -> str | None:
 
 class BalancedParameters(Parameters):
     """Train in rounds that do not wait for stragglers, and move the model along each round's mean
-    update, with a momentum. Each client counts by its examples. In cohorts, this is FedAvg.
+    update, with a momentum while the loss falls. Each client counts by its examples. In cohorts,
+    this is FedAvg.
     """
 
     private: ClassVar[bool] = True
@@ -122,13 +125,13 @@ class BalancedParameters(Parameters):
     #: has room for.
     max_cache_mb: Positive | None = None
     #: The number under which a run's folder records the rule. Only stored runs have another one.
-    formula: Literal[1, 2, 3, 4, 5, 6] = FORMULA
+    formula: Literal[1, 2, 3, 4, 5, 6, 7] = FORMULA
     #: Has no effect. Only stored runs with another formula have a value.
     running_statistics: Literal["fresh", "all"] | None = None
 
     def default_quorum(self, clients: int) -> int:
         """Returns the size of a round. Up to formula 5, a round had five versions."""
-        if self.formula == FORMULA:
+        if self.formula >= WHOLE_ROUNDS:
             return clients
         return max(super().default_quorum(clients), clients // 5)
 
@@ -147,5 +150,5 @@ class BalancedParameters(Parameters):
             self.server_learning_rate,
             by_examples,
             is_split=not (experiment.has_grace and experiment.awaits_trainings),
-            share=experiment.in_flight / max(1, experiment.everybody),
+            reads_losses=not experiment.may_have_epsilon,
         )
