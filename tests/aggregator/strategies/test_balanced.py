@@ -326,8 +326,9 @@ def test_equal_deltas_get_momentum_but_noise_hardly_any():
     ends = []
     for draw in (lambda size: -np.ones(size), lambda size: rng.normal(size=size)):
         state = strategy.init({KEY: np.zeros(1000)})
-        for number in range(100):
-            state = step(strategy, state, update("a", draw(1000), loss=-number))
+        for _ in range(100):
+            delta = draw(1000)  # the negative gradient of this loss
+            state = step(strategy, state, update("a", delta, loss=-delta @ weights(state)))
         ends.append(np.sqrt(np.mean(weights(state) ** 2)))
     assert 5 * 100 < ends[0] < 10 * 100
     assert ends[1] < 1.5 * 100**0.5

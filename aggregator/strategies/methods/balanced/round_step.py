@@ -42,8 +42,8 @@ SLOWNESS = 3
 MOST_MOMENTUM = 0.9
 #: The losses of so many rounds are compared. So a run forgets the losses of data that have changed.
 COMPARED_ROUNDS = 128
-#: D turns back if its cosine with the last round's way is below 0. But after the first rounds, noise
-#: turns many steps while the model still has far to go, so only a sharp turn counts.
+#: D turns back if its cosine with the last round's way is below 0. But after the first rounds,
+#: noise turns many steps while the model still has far to go, so only a sharp turn counts.
 EARLY_ROUNDS = 12
 SHARP_TURN = -0.5
 #: L is this quantile of the deltas' lags, and lowers w by this factor.
