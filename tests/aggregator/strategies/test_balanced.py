@@ -324,11 +324,12 @@ def test_equal_deltas_get_momentum_but_noise_hardly_any():
     rng = np.random.default_rng(0)
     strategy = Balanced(0)
     ends = []
-    for draw in (lambda size: -np.ones(size), lambda size: rng.normal(size=size)):
+    # A slope, and a plateau on which deltas and losses are only noise
+    for slope, noise in ((1, 0), (0, 1)):
         state = strategy.init({KEY: np.zeros(1000)})
         for _ in range(100):
-            delta = draw(1000)  # the negative gradient of this loss
-            state = step(strategy, state, update("a", delta, loss=-delta @ weights(state)))
+            loss = rng.normal(slope * weights(state).sum(), noise)
+            state = step(strategy, state, update("a", rng.normal(-slope, noise, 1000), loss=loss))
         ends.append(np.sqrt(np.mean(weights(state) ** 2)))
     assert 5 * 100 < ends[0] < 10 * 100
     assert ends[1] < 1.5 * 100**0.5
