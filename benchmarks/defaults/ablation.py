@@ -1,16 +1,18 @@
 """Turns off each rule of the default's step, and shows the row that gets worse without it.
 
-    python benchmarks/defaults/ablation.py
+    python benchmarks/defaults/ablation.py   # needs Keras
 
 The tests of ``balanced`` show why the other rules stay: they keep a delayed model from swinging,
 and they forget a client that has gone, a bad update and old statistics.
 """
 
-import math
 from functools import cache, partial
 from itertools import count, islice
+from pathlib import Path
+from tempfile import TemporaryDirectory
 from unittest.mock import patch
 
+import engines
 import numpy as np
 import other_trainings
 import sampled
@@ -39,6 +41,11 @@ def lead(kind: str) -> float:
     return float(np.mean([curve[-ROUNDS // 3 :] for curve in curves]))
 
 
+def resnet() -> float:
+    with TemporaryDirectory() as folder:
+        return engines.accuracy(engines.simulate(Path(folder, "run"), "keras", engines.LEAVING))
+
+
 #: For each rule: what replaces it, the title of its row, and the function that measures the row.
 RULES = {
     "a momentum": (
@@ -58,8 +65,13 @@ RULES = {
     ),
     "not if an early step turns back": (
         (round_step, "EARLY_ROUNDS", 0),
-        "short run 5029, half at work: loss over FedAvg's",
-        partial(short, 5029, "half at work"),
+        "short run 5002, half at work: loss over FedAvg's",
+        partial(short, 5002, "half at work"),
+    ),
+    "not with running statistics": (
+        (round_step, "_has_statistics", lambda _: False),
+        "Keras, 2 of 10 leave: accuracy",
+        resnet,
     ),
     "not if a quorum lacks many clients": (
         (delta_cache, "FULL_ROUND", 0.0),
@@ -70,11 +82,6 @@ RULES = {
         (delta_cache, "part_ahead", lambda *_: 1.0),
         "clients leave: mean lead",
         partial(lead, "leave"),
-    ),
-    "a least divisor": (
-        (delta_cache, "LEAST_DIVISOR", math.ulp(0)),
-        "few at work: mean lead",
-        partial(lead, "few at work"),
     ),
 }
 

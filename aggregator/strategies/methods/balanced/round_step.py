@@ -12,7 +12,8 @@ would swing, so w = 1 / (1 + 1.5 L).
 A momentum helps a descent on one loss, and harms much else that FedAvg can train. So beta is 0
 unless the clients' training loss falls and D does not turn back. Then it rises slowly, so that the
 momentum can overshoot by little more than the model is already ahead of FedAvg. An array without a
-negative value never gets a momentum, because it may hold counts, variances or probabilities.
+negative value never gets a momentum, because it may hold counts, variances or probabilities. Nor
+does a model with running statistics: they would lag behind it, which no training loss shows.
 
 A quorum or a deadline that the experiment sets can make a version before all clients had their
 time. It is the model with which the round would end if no further update came. The round then goes
@@ -30,12 +31,16 @@ from typing import NamedTuple, Self
 import numpy as np
 
 from fluffle.aggregator.strategies.arithmetic.server_optimizers import Slots
-from fluffle.aggregator.strategies.arithmetic.state_operations import server_step, with_model
+from fluffle.aggregator.strategies.arithmetic.state_operations import (
+    is_non_trainable,
+    server_step,
+    with_model,
+)
 from fluffle.aggregator.strategies.arithmetic.summation import Sum
 from fluffle.aggregator.strategies.arithmetic.trajectory import Trajectory, dot, sample
 from fluffle.aggregator.strategies.base import State, model_of
 from fluffle.schemas import ClientUpdate, Tensors
-from fluffle.schemas.tensors import Array
+from fluffle.schemas.tensors import RECEIVED, Array, is_float
 
 #: After n good rounds in a row, beta is (n - 1) / (n + ``SLOWNESS``), up to ``MOST_MOMENTUM``.
 SLOWNESS = 3
@@ -211,12 +216,12 @@ class Round:
         step = rate * mean.sample + mean.carried * self.step
         losses = self.losses + numbers.mean_loss
         is_good = numbers.with_loss and _falls(losses) and not self._turns_back(step)
-        streak = numbers.last_streak + 1 if is_good else 0.0
+        model = model_of(state)
+        streak = numbers.last_streak + 1 if is_good and not _has_statistics(model) else 0.0
         beta = 0.0
         if streak and mean.allows_momentum and not numbers.drops_momentum:
             beta = min(MOST_MOMENTUM, (streak - 1) / (streak + SLOWNESS))
         optimizer = _Nesterov(self.is_split, rate, beta, numbers.beta, self.is_new, mean.carried)
-        model = model_of(state)
         unsigned = _unsigned(model) if self.is_new else state[_UNSIGNED]
         plain = replace(optimizer, beta=0.0, last_beta=0.0)
         others = dict.fromkeys(compress(sorted(model), unsigned), plain)
@@ -252,6 +257,11 @@ def damping(lags: Iterable[tuple[float, float]]) -> float:
         if (rest := rest - weight) <= 0:
             return 1 / (1 + DAMPING * lag)
     return 1.0
+
+
+def _has_statistics(model: Tensors) -> bool:
+    values = ((key, array) for key, array in model.items() if is_non_trainable(key))
+    return any(is_float(array) and not key.startswith(RECEIVED) for key, array in values)
 
 
 def _unsigned(model: Tensors) -> Array:
