@@ -259,7 +259,7 @@ def test_each_strategy_of_a_sweep_keeps_its_own_defaults(tmp_path):
     tables = [fl.load(folder).experiment.aggregation for folder in tmp_path.glob("*seed=*")]
     assert len(tables) == 6
     assert {(t.strategy, getattr(t, "formula", None), t.deadline_s) for t in tables} == {
-        ("balanced", 6, None),
+        ("balanced", 7, None),
         ("paced", 1, None),
         ("fedbuff", None, 10.0),
     }

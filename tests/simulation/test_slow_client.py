@@ -110,7 +110,8 @@ def test_a_run_whose_fast_clients_have_rested_continues_as_if_it_had_never_ended
         assert continued.summary["weights_sha256"] == whole.summary["weights_sha256"]
 
 
-def test_a_large_client_that_never_returns_is_named_and_keeps_its_weight(tmp_path):
+@pytest.mark.parametrize(("versions", "mean"), [(20, 5 / 6), (40, 0)])
+def test_a_large_client_that_never_returns_is_named_and_later_forgotten(tmp_path, versions, mean):
     class Leaves(Mean):
         turns = 0
 
@@ -121,9 +122,8 @@ def test_a_large_client_that_never_returns_is_named_and_keeps_its_weight(tmp_pat
             return super().train(weights, client, rng, state)
 
     with pytest.warns(UserWarning, match="failed: client 0"):
-        assert (
-            simulate(tmp_path, Leaves, devices=None, slots=1, versions=40).summary["loss"] < 0.03**2
-        )
+        run = simulate(tmp_path, Leaves, devices=None, slots=1, versions=versions)
+    assert run.model["mean"][0] == pytest.approx(mean, abs=0.03)
 
 
 @pytest.mark.parametrize("keys", [{}, ROUNDS, {"keep_state": True}], ids=str)

@@ -70,7 +70,7 @@ def test_an_update_of_wild_length_is_rejected(tmp_path: Path, strategy: str, bef
     assert verify(ledger) == []
     assert replay(ledger).problem is None
     state = ledger.store.read(ledger.query("SELECT file FROM versions ORDER BY 1 DESC")[0][0])
-    assert all(np.abs(array).max() < 1e6 for array in state.values() if array.dtype.kind == "f")
+    assert all((abs(array) < 1e6).all() for array in state.values() if array.dtype.kind == "f")
 
 
 @pytest.mark.parametrize(("before", "examples"), [(1, 2**50), (25, 2**50), (25, 1_000_000)])
