@@ -112,10 +112,8 @@ class WaitLog(Observer):
         self._absent = [site for site in missing if self._state(site) in states]
         if new := [site for site in self._absent if site not in before]:
             line = f"version {made.version} goes on without {self._listed(new)}"
-            if (
-                coordinator.buffer.remembers
-                and not coordinator.admission.residents.keys().isdisjoint(new)
-            ):
+            has_counted = any(site in coordinator.admission.residents for site in new)
+            if coordinator.buffer.remembers and has_counted:
                 line += ". An earlier update stands in for some rounds, and is then forgotten"
             _log.warning(line)
 

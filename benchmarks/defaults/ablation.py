@@ -1,8 +1,8 @@
-"""Turns off each rule of the default's step, and shows the row that gets worse without it.
+"""Turns off rules of the default's step, and shows for each the row that gets worse without it.
 
     python benchmarks/defaults/ablation.py   # needs Keras
 
-The tests of ``balanced`` show why the other rules stay: they keep a delayed model from swinging,
+The tests of ``balanced`` show why most other rules stay: they keep a delayed model from swinging,
 and they forget a client that has gone, a bad update and old statistics.
 """
 
