@@ -146,7 +146,7 @@ class StateService:
 
     def _in_turns(self) -> set[StateKey]:
         turns = self._coordinator.turns.open.values()
-        return {(turn.client, turn.after or "") for turn, _ in turns}
+        return {(turn.client, turn.assignment.after or "") for turn in turns}
 
     # ---- requests
 

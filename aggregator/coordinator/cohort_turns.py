@@ -15,6 +15,7 @@ from typing import ClassVar
 
 from fluffle.aggregator.coordinator.client_selector import Selector, sample_cohort
 from fluffle.aggregator.coordinator.effects import ResumeState
+from fluffle.aggregator.coordinator.turn import Turn
 from fluffle.aggregator.coordinator.turns import Turns
 from fluffle.base.checkpoint_fields import Saved, saved_fields
 from fluffle.schemas import Assignment, ClientUpdate, Experiment, Plan, RunStamp
@@ -62,7 +63,7 @@ class CohortTurns(Turns):
     def start_version(self) -> None:
         """End the open turns of the previous version, and begin a new cohort."""
         for update_id in list(self.open):
-            self.roster.move(self.open.pop(update_id)[0].client, "drop")
+            self.roster.move(self.open.pop(update_id).client, "drop")
         self._cohort.clear()
         self._to_repeat.clear()
         self._first_turn = self.next
@@ -84,11 +85,11 @@ class CohortTurns(Turns):
 
     def fail(self, update_id: str) -> bool:
         """The client has not failed if the late update of an earlier turn already counts."""
-        if update_id in self.open and self.open[update_id][0].client in self._in_buffer:
+        if update_id in self.open and self.open[update_id].client in self._in_buffer:
             return self.close(update_id)
         return super().fail(update_id)
 
-    def time_out(self, now: float, is_awaited: Callable[[str], bool]) -> list[Assignment]:
+    def time_out(self, now: float, is_awaited: Callable[[Turn], bool]) -> list[Assignment]:
         """A deterministic cohort will repeat the turns of its dropouts."""
         dropped = super().time_out(now, is_awaited)
         if self._experiment.aggregation.deterministic:

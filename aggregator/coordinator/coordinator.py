@@ -90,11 +90,11 @@ class Coordinator:
 
     SAVED = saved_fields(
         "buffer", "turns", "admission",
-        pacing="straggler_wait",
+        pacing=None,
         phase="_run.phase",
         version="_run.version",
         updates="_run.updates",
-        rounds="_run.rounds",
+        rounds="_run.round",
         evaluated="evaluations.newest",
         stopping="evaluations.stopping",
         _heard="evaluations.newest_for_strategy",
@@ -105,9 +105,9 @@ class Coordinator:
         _selector="_run.selector",
         _closed_by="_run.closed_by",
         _ending="_run.ending",
-        _attempt="_run.attempts.number",
-        _extensions="_run.attempts.missed_deadlines",
-        _resident_failed="_run.attempts.has_site_failed",
+        _attempt="_run.round.attempt",
+        _extensions="_run.round.missed_deadlines",
+        _resident_failed="_run.round.has_site_failed",
     )  # fmt: skip
 
     def __init__(
@@ -150,7 +150,6 @@ class Coordinator:
         self.roster = state.roster
         self.rest = state.rest
         self.admission = state.admission
-        self.straggler_wait = state.stragglers
         self.liveness = state.liveness
         self.workers = state.workers
         self.evaluations = state.evaluations
@@ -216,7 +215,6 @@ class Coordinator:
         if isinstance(update, ClientUpdate):
             self.turns.timeout.answered(update.update_id, now)
             self._run.dispatcher.answered(update, now)
-            self.workers.note_times(update)
         effects: Iterable[Effect]
         if isinstance(update, Evaluation):
             effects = self._on_evaluation(update, now)
@@ -260,8 +258,8 @@ class Coordinator:
 
     def on_crash(self, event: Event, memory: int, now: float) -> list[Effect]:
         """Handle the report that a worker's process has died while it trained a client."""
-        turn = self.roster[event.client or ""].turn
-        if turn is None or turn.assignment_id not in self.turns.open:
+        last = self.roster[event.client or ""].turn
+        if last is None or (turn := self.turns.open.get(last.assignment_id)) is None:
             return []
         self._run.dispatcher.begin(now)
         self._run.dispatcher.crashed(turn, event, memory, now)
@@ -344,8 +342,8 @@ class Coordinator:
         """
         after = math.nextafter(until, math.inf)  # other answers may come first at the same moment
         self.liveness.works(client, self.version, after, limit=after)
-        if examples:
-            self.straggler_wait.note_examples(client, examples)
+        if examples and self.rules.weighs_clients:
+            self.roster.note_examples(client, examples)
 
     def expect_workers(self, names: Sequence[str], now: float) -> None:
         """Note the workers that were there before a restart, and will soon join again."""
@@ -361,7 +359,7 @@ class Coordinator:
         """Returns what the model that is published now tells workers. Backoffs begin with it."""
         if self.phase != "running" or not self.workers:
             return WorkerNews()
-        if not self._run.attempts.number:
+        if not self._run.round.attempt:
             self._run.dispatcher.plan_round(now)
         backoffs = {worker_key(name): s for name, s in self.workers.begin_backoffs(now).items()}
         may_be_late = not self.experiment.has_grace or rounds.has_spares(self._run, now)
@@ -371,10 +369,6 @@ class Coordinator:
     def on_evaluator(self) -> None:
         """Note that an evaluator is at work."""
         self._run.has_evaluator = True
-
-    def on_rationed(self) -> None:
-        """Note that a site's approval or privacy budget limits its updates."""
-        self.straggler_wait.note_rationed()
 
     def on_last_evaluation(self, site: str) -> bool:
         """Note that a site's approved evaluations are used up. Returns whether this is new."""

@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 from dataclasses import replace
 
-from fluffle.aggregator.coordinator import initial_version, run_end
+from fluffle.aggregator.coordinator import initial_version, rounds, run_end
 from fluffle.aggregator.coordinator.admission import FAILURE_CHECKS, first_reason
 from fluffle.aggregator.coordinator.effects import (
     Effect,
@@ -63,7 +63,7 @@ def handle_unusable(run: Run, update: ClientUpdate, why: str, now: float) -> Ite
 def _record(run: Run, failure: ClientFailed, now: float) -> Iterator[Effect]:
     yield RecordFailure(failure, _is_asked(run, failure))
     if is_site(failure.client) and failure.base_version == run.version:
-        run.attempts.has_site_failed = True
+        run.round.has_site_failed = True
     yield from _leave_out(run, failure, failure.reason, now)
 
 
@@ -114,6 +114,7 @@ def drop_timed_out(run: Run, now: float) -> Iterator[Effect]:
     if not dropped:
         return
     yield RecordDropouts(dropped)
+    rounds.note_dropouts(run, dropped)
     if run.phase == "initialising":
         yield from initial_version.request(run, now)
 
@@ -137,4 +138,4 @@ def _is_asked(run: Run, failure: ClientFailed) -> bool:
     if not is_site(failure.client):
         return failure.update_id in run.turns.open
     newest = (failure.base_version, failure.turn - 1)
-    return newest == (run.version, run.attempts.number)
+    return newest == (run.version, run.round.attempt)

@@ -36,7 +36,7 @@ def request(run: Run, now: float) -> Iterator[Effect]:
         yield Assign([turn], run.turns.timeout.seconds)
         return
     may_ask_sites = not _objection_to_sites(run)
-    is_repeated = run.attempts.number > 0
+    is_repeated = run.round.attempt > 0
     run.asks_sites = may_ask_sites and (is_repeated or run.experiment.task.is_absent)
     asks_later = may_ask_sites and not run.asks_sites
     run.timers.deadline = run.timers.evaluator_due_at() if asks_later else inf

@@ -43,15 +43,11 @@ class LivenessTracker:
         self._starting_until = inf
         #: The sites of which this leader has had no event, if it hears events at all.
         self.without_reports: set[str] = set()
-        #: For each site: since when it owes an answer, and how long its last answer took.
-        self._asked_at: dict[str, float] = {}
-        self._took_s: dict[str, float] = {}
 
     def start(self, version: int, answered: Container[str], now: float, elapsed_s: float) -> None:
         """Expect all sites. answered: those that owe no answer to this version."""
         experiment = self._experiment
         for site in experiment.residents:
-            self._asked_at[site] = now
             if version or site in answered:
                 self.is_back(site, version, now, has_answered=site in answered)
             elif experiment.has_site_rounds and experiment.awaits_trainings:
@@ -62,13 +58,13 @@ class LivenessTracker:
             if site in self._unable_at_start:
                 self._roster.move(site, "give up")
 
-    def start_version(self, now: float) -> None:
+    def start_version(self, version: int, now: float) -> None:
         """Ask the sites that are there for the new version, and give up on those that time out."""
         self._starting_until = min(self._starting_until, now + STARTING_S)
         for site in self._experiment.residents:
             client = self._roster[site]
             if client.state in ("paused", "failed"):
-                self.is_back(site, client.began, now)
+                self.is_back(site, version, now)
             elif client.state in ("new", "undecided") and now < self._starting_until:
                 client = self._roster.move(site, "list")
                 client.until = client.limit = -inf
@@ -80,10 +76,9 @@ class LivenessTracker:
         if self._roster.move(site, "finish").state == "finished":
             return
         client = self._roster.move(site, "pause" if has_answered else "ask")
-        took_s = self._took_s.get(site, 0.0) if site in self.without_reports else 0.0
+        took_s = min(client.took_s or 0.0, LONGEST_UNREPORTED_S) * (site in self.without_reports)
         client.until = client.limit = now + max(self._experiment.deadline_s, 2 * took_s)
-        self._asked_at[site] = now
-        client.began = version
+        client.asked_at, client.began = now, version
 
     def leaves(self, site: str, version: int) -> None:
         """Note that a site stops."""
@@ -103,7 +98,6 @@ class LivenessTracker:
         """Note a site's update from this base version. It may arrive after the site has left or
         declined.
         """
-        self._took_s[site] = min(now - self._asked_at.get(site, now), LONGEST_UNREPORTED_S)
         client = self._roster[site]
         if client.state == "declined" and base < client.began:
             return
@@ -132,6 +126,8 @@ class LivenessTracker:
         if limit <= now:
             self._roster.move(name, "hang").until = now + holds_s
         else:
+            if self._roster[name].state not in WITH_TURN:  # a site that has been away
+                self._roster[name].asked_at = now
             self.works(name, version, min(now + holds_s, limit), limit)
 
     def works(self, name: str, version: int, until: float, limit: float) -> None:

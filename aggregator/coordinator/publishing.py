@@ -25,28 +25,28 @@ def publish(run: Run, final: bool = False) -> Publish:
 
 def publish_final(run: Run) -> Publish:
     """Returns the effect that publishes the last version as a new attempt."""
-    run.attempts.number += 1
+    run.round.attempt += 1
     return publish(run, final=True)
 
 
 def request_weights(run: Run) -> Publish:
     """Returns the effect that asks the evaluator for version 0: a model without tensors."""
     request = _with_tensors(run, {})
-    run.attempts.number += 1  # makes version 0 newer than this request
+    run.round.attempt += 1  # makes version 0 newer than this request
     return request
 
 
 def miss_deadline(run: Run) -> Iterator[Publish]:
     """Note a deadline without a version, and publish the model again if that is due."""
-    attempts = run.attempts
-    attempts.missed_deadlines += 1
+    run.round.missed_deadlines += 1
+    missed = run.round.missed_deadlines
     # Publish at 1, 2, 4, 8, …: a mailbox may have lost the model, but must not be flooded.
-    if attempts.missed_deadlines.bit_count() > 1:
+    if missed.bit_count() > 1:
         return
     # A new attempt costs a training at each site whose update still travels.
-    if not run.buffer.size or attempts.has_site_failed or attempts.missed_deadlines >= ASK_AGAIN:
-        attempts.number += 1
-    attempts.has_site_failed = False
+    if not run.buffer.size or run.round.has_site_failed or missed >= ASK_AGAIN:
+        run.round.attempt += 1
+    run.round.has_site_failed = False
     yield publish(run)
 
 
@@ -57,7 +57,7 @@ def _with_tensors(run: Run, tensors: Tensors, final: bool = False) -> Publish:
         GlobalModel(
             run=run.stamp,
             version=run.version,
-            attempt=run.attempts.number,
+            attempt=run.round.attempt,
             final=final,
             updates=_published_updates(run),
             plan=run.plan,

@@ -1,7 +1,7 @@
-"""Knows the state of each client. ``TRANSITIONS`` has all changes of a state.
+"""Has one record for each client. ``TRANSITIONS`` has all changes of a state.
 
 =========== ========================================================================================
-free        a pooled client that may get a turn. It needs no memory
+free        a pooled client that may get a turn
 new         a site of which the run has not heard yet
 undecided   the same in the first round among sites, until the site joins or says no
 asked       has a turn, or is a site to which the newest version was sent
@@ -20,9 +20,9 @@ quarantined a pooled client whose turn has ended while it hung. Another turn cou
 """
 
 from collections import ChainMap
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
-from math import inf
+from math import fsum, inf
 from typing import Literal, get_args
 
 from fluffle.base.checkpoint_fields import saved_fields
@@ -70,8 +70,9 @@ WITH_TURN: Collection[State] = ("asked", "working", "hung")
 
 @dataclass(slots=True)
 class Client:
-    """The state of one client, and the times that belong to this state."""
+    """All that the coordinator knows about a pooled client or a site."""
 
+    # ---- its state
     state: State = "free"
     #: The wait for the client ends at this time, unless it is heard again.
     until: float = -inf
@@ -84,21 +85,64 @@ class Client:
     #: The turn of a pooled client.
     turn: Assignment | None = None
 
+    # ---- what outlasts a state
+    #: When it was last asked for an update, and how long its last answer has taken.
+    asked_at: float = -inf
+    took_s: float | None = None
+    #: How many examples it trains on; 0 if that is unknown.
+    examples: int = 0
+    #: The updates that it has sent, if ``dp_sgd.trainings`` limits them.
+    trainings: int = 0
+    #: Its turns repeat this count, because any worker may get them, and a new one costs epsilon.
+    noisy_count: int | None = None
+    #: The name of what it keeps between trainings, after its last counted update.
+    kept_state: str = ""
+
+    def has_history(self) -> bool:
+        """Returns whether the record is still needed when the client is free."""
+        return bool(self.took_s is not None or self.examples or self.trainings or self.kept_state)
+
 
 class Roster:
-    """All clients that are not free. ``name in roster`` says whether a client is among them."""
+    """The clients' records. ``name in roster`` says whether a client is not free."""
 
-    SAVED = saved_fields("_clients", "_of_state")
+    SAVED = saved_fields("_of_state", "sizes", _clients="clients")
 
     def __init__(self) -> None:
-        self._clients: dict[str, Client] = {}
+        #: A run may have millions of clients, so a free one without a history has no record.
+        self.clients: dict[str, Client] = {}
+        #: How many clients have a known number of examples, and the sum of these numbers.
+        self.sizes = 0, 0
         self._of_state: dict[State, dict[str, Client]] = {}
 
     def __contains__(self, name: object) -> bool:
-        return name in self._clients
+        return name in self.clients and self.clients[name].state != "free"
 
     def __getitem__(self, name: str) -> Client:
-        return self._clients.get(name) or Client()
+        return self.clients.get(name) or Client()
+
+    def record(self, name: str) -> Client:
+        """Returns the client's record, for a caller that adds to its history."""
+        return self.clients.setdefault(name, self[name])
+
+    def note_examples(self, name: str, examples: int) -> None:
+        """Note how many examples a client trains on."""
+        client = self.record(name)
+        known, total = self.sizes
+        known += bool(examples) - bool(client.examples)
+        self.sizes = known, total + examples - client.examples
+        client.examples = examples
+
+    @property
+    def usual_examples(self) -> float:
+        """The mean of the known numbers of examples."""
+        known, total = self.sizes
+        return total / known if known else 1.0
+
+    def examples(self, names: Iterable[str]) -> float:
+        """Returns how many examples these clients have. An unknown one counts as a usual one."""
+        usual = self.usual_examples
+        return fsum([self[name].examples or usual for name in names])
 
     def among(self, state: State) -> Mapping[str, Client]:
         """Returns the clients in this state. The result follows later changes."""
@@ -116,10 +160,13 @@ class Roster:
             return client
         self._group(client.state).pop(name, None)
         client.state = after
-        if after == "free":
-            del self._clients[name]
+        if after != "free":
+            self.clients[name] = self._group(after)[name] = client
+        elif client.has_history():
+            client.until = client.limit = -inf
+            client.began, client.refusal, client.turn = 0, None, None
         else:
-            self._clients[name] = self._group(after)[name] = client
+            del self.clients[name]
         return client
 
     def at_work(self, now: float) -> dict[str, Client]:

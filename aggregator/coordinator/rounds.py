@@ -1,22 +1,25 @@
 """Says whether a round has its quorum, and for whom it then still waits.
 
-A round has its quorum when two clients and half of the examples have answered, and no further turn
-waits for a worker. Then it has a *grace period*: it waits as long as the expected answers raise its
-examples per second. A quorum or a trigger that the experiment sets replaces both. A late client
-goes on, and its update counts when it arrives. But if ``straggler_wait`` finds too many examples
-far behind, the round waits for them.
+1. A round has its quorum when two clients and half of the examples at work have answered, one
+   update is fresh, and no turn waits for a worker.
+2. It then has a *grace period*: it waits as long as the expected answers raise its examples per
+   second. A late client goes on, and its update counts when it arrives.
+3. It also waits while too many examples are too far behind (``straggler_wait``).
+
+A quorum or a trigger that the experiment sets replaces the first two rules.
 
 Nobody waits for the absent. ``liveness`` knows how long a site or a reported training is present.
-Any other turn is awaited only for ``PATIENCE`` times its client's usual duration.
+Any other turn is awaited only for ``PATIENCE`` times as long as its client needed last time.
 
 If you change a rule, extend the oracle in ``tests/aggregator/coordinator/test_rounds.py``.
 """
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Mapping
 from math import inf, nextafter
 from statistics import median
 from typing import NamedTuple
 
+from fluffle.aggregator.coordinator import straggler_wait
 from fluffle.aggregator.coordinator.state import Run
 from fluffle.aggregator.coordinator.version_decision import Reason, Wait
 from fluffle.schemas import Assignment, ClientUpdate
@@ -25,11 +28,6 @@ from fluffle.schemas.wire.field_types import is_site
 PATIENCE = 3.0
 #: An expected answer is awaited for this multiple of its time in the round.
 SLACK = 1.3
-#: A client that has never answered is expected to need up to this multiple of its time so far. The
-#: more alike the others are, the less.
-_UNKNOWN = 1.5
-#: The usual duration is that of so many of the last answers.
-_RECENT = 100
 #: A wait is judged again when this part of its clients has changed. Otherwise, the time of a round
 #: would grow with the square of its clients.
 _CHANGE = 1 / 32
@@ -46,49 +44,35 @@ class Quorum(NamedTuple):
 
 def start_first(run: Run, now: float) -> None:
     """Begin a round with the first version that this leader has, unless one has begun."""
-    if run.rounds.opened is None:
-        run.rounds.opened = run.rounds.answered_at = now
+    if run.round.opened is None:
+        run.round.opened = now
+        for name in (*run.experiment.residents, *run.roster.among_any("asked", "working")):
+            run.roster[name].asked_at = now
 
 
-def start(run: Run, now: float) -> None:
-    """Begin the round of a new version."""
-    run.rounds.opened = run.rounds.answered_at = now
-    run.rounds.has_fresh = False
-    run.rounds.judged = None
-    # Without a memory, fast clients would fill one small quorum after the other.
-    if run.experiment.aggregation.quorum is None or run.buffer.remembers or not run.turns.open:
-        run.turns.between_rounds.clear()
-    at_work = run.roster.among_any("asked", "working")
-    for site in run.experiment.residents:
-        began = run.rounds.began.pop(site, now)
-        if site in at_work:
-            run.rounds.began[site] = began
+def note_time(run: Run, update: ClientUpdate, now: float) -> None:
+    """Note how long an answer has taken, before its turn is closed."""
+    name = update.client
+    if run.rules.has_rounds or is_site(name):
+        began = _began_at(run, name)
+        run.roster.record(name).took_s = max(now - began if began > -inf else 0.0, update.train_s)
 
 
-def note_turns(run: Run, turns: Iterable[Assignment], now: float) -> None:
-    """Note that pooled clients begin."""
-    if run.rules.has_rounds:
-        run.rounds.began |= {turn.client: now for turn in turns}
+def note_dropouts(run: Run, turns: Iterable[Assignment]) -> None:
+    """These clients may have gone. Until they answer again, only their reports hold up a round."""
+    for turn in turns if run.rules.has_rounds else ():
+        run.roster.record(turn.client).took_s = 0.0
 
 
 def note_answer(run: Run, update: ClientUpdate, now: float) -> None:
     """Note an update that counts."""
-    run.stragglers.note_examples(update.client, update.examples)
-    if not run.rules.has_rounds:
-        return
-    start_first(run, now)
-    name = update.client
-    seconds = max(now - _began_at(run, name), update.train_s)
-    run.rounds.usual_s[name] = (run.rounds.usual_s.get(name, seconds) + seconds) / 2
-    run.rounds.recent_s = [*run.rounds.recent_s[1 - _RECENT :], seconds]
-    if _has_queue(run, now):
-        run.rounds.queue_moved_at = now
-    run.rounds.answered_at = now
-    is_fresh = update.base_version >= run.version
-    run.rounds.has_fresh |= is_fresh
-    run.rounds.began.pop(name, None)
-    if is_site(name) and not is_fresh:
-        run.rounds.began[name] = now  # a newer version is in its mailbox
+    if run.rules.weighs_clients:
+        run.roster.note_examples(update.client, update.examples)
+    if run.rules.has_rounds:
+        if _has_queue(run, now):
+            run.round.queue_moved_at = now
+        run.round.answered_at = now
+        run.round.has_fresh |= update.base_version >= run.version
 
 
 def quorum(run: Run, is_triggered: bool, now: float) -> Quorum:
@@ -96,23 +80,22 @@ def quorum(run: Run, is_triggered: bool, now: float) -> Quorum:
     if run.rules.has_grace:
         least = min(2, run.experiment.in_flight)
         held = run.buffer.held
-        is_new = run.experiment.task.clients and not run.rounds.recent_s
+        is_new = run.experiment.task.clients and run.round.answered_at == -inf
         if (is_new and now < run.timers.deadline) or run.dispatcher.is_resuming(now):
             least = run.experiment.in_flight  # after a restart, the others get new turns first
         if len(held.clients) < least or held.updates < run.rules.min_updates:
             return Quorum(is_reached=False)
-    elif not (run.rounds.judged or (is_triggered and run.stragglers.looks_at(run.version))):
+    elif not (run.round.judged or (is_triggered and run.rules.waits_for_slow)):
         return Quorum(is_triggered)  # a user's trigger need not fire again after a wait
-    roster = run.roster
-    at_work = sum(len(roster.among(state)) for state in ("asked", "working", "new"))
-    if run.rounds.judged is not None:
-        before, has_quorum, stored = run.rounds.judged
+    at_work = sum(len(run.roster.among(state)) for state in ("asked", "working", "new"))
+    if run.round.judged is not None:
+        before, has_quorum, stored = run.round.judged
         wait = Wait._make(stored)
         is_alike = abs(at_work - before) + 1 < _CHANGE * len(wait.clients)
         if is_alike and now < wait.until and not has_spares(run, now):
             return Quorum(has_quorum, wait)
     found = _judge(run, now)
-    run.rounds.judged = None if found.wait is None else (at_work, found.is_reached, (*found.wait,))
+    run.round.judged = None if found.wait is None else (at_work, found.is_reached, (*found.wait,))
     return found
 
 
@@ -123,7 +106,7 @@ def has_spares(run: Run, now: float) -> bool:
     experiment = run.experiment
     limit = experiment.max_staleness
     return (
-        run.workers.waits_for_links
+        run.dispatcher.durations.has_slow_links
         and 0 < _SPARES_FROM * run.workers.slots(now) <= experiment.concurrency
         and (limit is None or limit > 1)
         and not experiment.may_have_epsilon  # a further training costs privacy
@@ -134,85 +117,71 @@ def _judge(run: Run, now: float) -> Quorum:
     answered = run.buffer.held.clients
     if not run.rules.has_grace:
         # A slow worker must not hold up a quorum that the experiment sets.
-        if run.rules.has_rounds and len(run.workers) and not run.experiment.has_own_speeds:
-            return Quorum(is_reached=True)
-        return Quorum(True, _behind(run, _missing(run, now), now))
+        is_pool = run.rules.has_rounds and len(run.workers) and not run.experiment.has_own_speeds
+        return Quorum(True, None if is_pool else _wait_for_slow(run, now))
     if has_spares(run, now) and len(answered) >= run.experiment.in_flight:
         return Quorum(is_reached=True)
-    missing = _missing(run, now)
-    there = run.stragglers.total(answered)
-    others = run.stragglers.total(name for name in missing if name not in answered)
-    if missing and (there < others or not run.rounds.has_fresh or _has_queue(run, now)):
+    missing = _present(run, run.roster.among_any("new", "working", "asked"), now)
+    there = run.roster.examples(answered)
+    others = run.roster.examples(name for name in missing if name not in answered)
+    if missing and (there < others or not run.round.has_fresh or _has_queue(run, now)):
         return Quorum(False, _wait_for(missing, _next_change(missing.values())))
-    return Quorum(True, _grace(run, missing, there, now) or _behind(run, missing, now))
+    return Quorum(True, _grace(run, missing, there, now) or _wait_for_slow(run, now))
 
 
 def _grace(run: Run, missing: Mapping[str, float], there: float, now: float) -> Wait | None:
     """Returns the wait that raises the examples per second. there: those that have answered."""
-    assert run.rounds.opened is not None
-    opened = run.rounds.opened
-    elapsed_s = run.rounds.answered_at - opened
-    # After a queue, a turn is only the last because it has begun last.
-    least_s = 0.0 if run.rounds.queue_moved_at < opened else 2 * elapsed_s
-    expected = sorted(zip(_due(run, missing, now), missing.values(), missing, strict=True))
+    opened = run.round.opened
+    assert opened is not None
+    elapsed_s = max(0.0, run.round.answered_at - opened)
+    # After a queue, a turn is only the last because it has begun last. Without this rule, a third
+    # of the updates of a fleet with more clients than machines come too late.
+    least_s = 0.0 if run.round.queue_moved_at < opened else 2 * elapsed_s
+    usual_s, new = _usual_s(run), run.roster.among("new")
+    expected = sorted((_due(run, n, usual_s) - opened, n) for n in missing if n not in new)
+    expected = [(due_s, name) for due_s, name in expected if opened + SLACK * due_s >= now]
     count, until, examples = 0, -inf, there
-    for number, (due, _, name) in enumerate(expected, 1):
-        examples += run.stragglers.examples(name)
+    for number, (due_s, name) in enumerate(expected, 1):
+        examples += run.roster.examples([name])
         pays_s = max(least_s, elapsed_s * examples / there)
-        if due - opened <= pays_s:
-            count, until = number, opened + min(pays_s, SLACK * (due - opened))
-    return _wait_for((name for *_, name in expected[:count]), until) if until >= now else None
+        if due_s <= pays_s:
+            count, until = number, opened + min(pays_s, SLACK * due_s)
+    return _wait_for((name for _, name in expected[:count]), until) if until >= now else None
 
 
-def _behind(run: Run, missing: Mapping[str, float], now: float) -> Wait | None:
-    roster, answered = run.roster, run.buffer.held.clients
-    until = {name: time for name, time in missing.items() if name not in answered}
-    names = run.stragglers.awaited(run.version, {n: roster[n] for n in until}, len(answered))
-    if not names:
+def _wait_for_slow(run: Run, now: float) -> Wait | None:
+    until = _present(run, straggler_wait.far_behind(run), now)
+    if not (until and straggler_wait.are_too_many(run, until)):
         return None
-    limit = max(max(until[name], roster[name].limit) for name in names)
+    limit = max(max(time, run.roster[name].limit) for name, time in until.items())
     reason: Reason = "behind" if run.version or run.rules.has_rounds else "second"
-    return Wait(reason, names, _next_change(until[name] for name in names), limit)
+    return Wait(reason, list(until), _next_change(until.values()), limit)
 
 
-def _missing(run: Run, now: float) -> dict[str, float]:
-    """Returns the clients that can still answer, and until when each counts as present."""
-    roster = run.roster
-    answered = run.buffer.held.clients if run.rules.has_rounds else ()
-    usual_s = median(_sorted_recent_s(run))
-    until = {}
-    for name, client in roster.among("asked").items():
-        until[name] = client.until
-        if run.rules.has_rounds and not is_site(name):
+def _present(run: Run, names: Iterable[str], now: float) -> dict[str, float]:
+    """Returns those of these clients that can still answer, each with the end of its presence."""
+    answered = run.buffer.held.clients
+    usual_s = _usual_s(run)
+    found = {}
+    for name in names:
+        client = run.roster[name]
+        until = client.until
+        if client.state == "new":  # people start their sites one after the other
+            until = run.timers.deadline if run.rules.has_grace else -inf
+        elif client.state == "asked" and run.rules.has_rounds and not is_site(name):
             patience_s = PATIENCE * _expected_s(run, name, usual_s)
-            until[name] = nextafter(_began_at(run, name) + patience_s, inf)
-    until |= {name: client.until for name, client in roster.among("working").items()}
-    found = {
-        name: time
-        for name, time in until.items()
-        if time > now and (name not in answered or is_site(name))
-    }
-    # People start their sites one after the other.
-    if run.rules.has_grace and run.timers.deadline > now:
-        found |= dict.fromkeys(roster.among("new"), run.timers.deadline)
+            until = nextafter(_began_at(run, name) + patience_s, inf)
+        if until > now and (name not in answered or is_site(name)):
+            found[name] = until
     return found
 
 
-def _due(run: Run, names: Iterable[str], now: float) -> Iterator[float]:
-    """Yields when the answer of each client is expected."""
-    new = run.roster.among("new")
-    recent = _sorted_recent_s(run)
-    usual_s = median(recent)
-    low, high = recent[len(recent) // 4], recent[-1 - len(recent) // 4]
-    spread = min(_UNKNOWN, high * high / (low * low)) if 0 < low < high else 1.0
-    for name in names:
-        seconds = _expected_s(run, name, usual_s)
-        began = _began_at(run, name)
-        # A late client is expected to need as long again as it is late.
-        due = began + max(seconds, 2 * (now - began) - seconds)
-        if name not in run.rounds.usual_s and run.dispatcher.due(name) == inf:
-            due = max(due, began + spread * (now - began))
-        yield inf if name in new else due
+def _due(run: Run, name: str, usual_s: float) -> float:
+    """Returns when a client's answer is expected. If it is overdue in the round in which it was
+    asked, it may come at any moment, because all clients may have been slower than last time.
+    """
+    due = _began_at(run, name) + _expected_s(run, name, usual_s)
+    return max(due, run.round.answered_at) if run.roster[name].began == run.version else due
 
 
 def _expected_s(run: Run, name: str, usual_s: float) -> float:
@@ -220,17 +189,20 @@ def _expected_s(run: Run, name: str, usual_s: float) -> float:
     # The client's last turn may have been on a much faster or slower machine.
     if (placed := run.dispatcher.due(name)) < inf:
         return placed - _began_at(run, name)
-    return run.rounds.usual_s.get(name, usual_s)
+    took_s = run.roster[name].took_s
+    return usual_s if took_s is None else took_s
 
 
-def _sorted_recent_s(run: Run) -> list[float]:
-    return sorted(run.rounds.recent_s) or [run.experiment.deadline_s / PATIENCE]
+def _usual_s(run: Run) -> float:
+    """Returns the median time of the answers in this round and the last."""
+    names = {*run.buffer.held.clients, *(record.client for record in run.buffer.closed)}
+    times = [took_s for name in names if (took_s := run.roster[name].took_s) is not None]
+    return median(times) if times else run.experiment.deadline_s / PATIENCE
 
 
 def _began_at(run: Run, name: str) -> float:
-    assert run.rounds.opened is not None
-    began = run.rounds.began.get(name, run.rounds.opened)
-    return began if is_site(name) else max(began, run.rounds.queue_moved_at)
+    asked_at = run.roster[name].asked_at
+    return asked_at if is_site(name) else max(asked_at, run.round.queue_moved_at)
 
 
 def _has_queue(run: Run, now: float) -> bool:

@@ -112,7 +112,7 @@ def _lacks_others(run: Run) -> bool:
     selection that prefers the same clients could otherwise keep these from every worker.
     """
     return (
-        run.attempts.missed_deadlines >= ASK_AGAIN
+        run.round.missed_deadlines >= ASK_AGAIN
         and run.experiment.aggregation.trigger == "clients"
         and run.buffer.size >= run.rules.min_updates
     )
@@ -147,7 +147,6 @@ def _carry_out(run: Run, decision: Decision, now: float) -> Iterator[Effect]:
     else:
         run.wait = decision
         run.timers.decide_at = decision.until
-        run.stragglers.has_waited |= decision.reason == "behind"
 
 
 def _finish(run: Run, end: End, now: float) -> Iterator[Effect]:
@@ -186,7 +185,6 @@ def _issue_turns(run: Run, now: float) -> Iterator[Effect]:
         assignments = ordered_turns(run.experiment, for_client, state, run.turns, run.version, now)
     else:
         assignments = run.turns.issue(run.version, now)
-    rounds.note_turns(run, assignments, now)
     if assignments := run.dispatcher.admit(assignments, now):
         yield Assign(assignments, run.dispatcher.expires_s)
 

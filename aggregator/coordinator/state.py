@@ -1,6 +1,6 @@
 """All that the coordinator knows about a run. Its other modules are functions of a ``Run``."""
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from itertools import chain
 from math import inf
 from pathlib import Path
@@ -19,7 +19,6 @@ from fluffle.aggregator.coordinator.hang_detection import HangDetector
 from fluffle.aggregator.coordinator.liveness import LivenessTracker
 from fluffle.aggregator.coordinator.rest import Rest
 from fluffle.aggregator.coordinator.site_metric_means import SiteMeans
-from fluffle.aggregator.coordinator.straggler_wait import StragglerWait
 from fluffle.aggregator.coordinator.timers import Timers
 from fluffle.aggregator.coordinator.turns import Turns
 from fluffle.aggregator.coordinator.version_decision import DecisionRules, Wait
@@ -30,6 +29,7 @@ from fluffle.aggregator.strategies.extras import exchanges_extras, takes_any_ext
 from fluffle.aggregator.triggers.registry import make_trigger
 from fluffle.base.checkpoint_fields import Saved, saved_fields
 from fluffle.schemas import Evaluation, Experiment, Plan, RunStamp
+from fluffle.schemas.consistency.selection_and_trigger import UNIFORM
 from fluffle.schemas.metrics.site_metrics import EVALUATOR
 from fluffle.schemas.tables.aggregation import ROBUST
 from fluffle.schemas.tables.update_steps import Noise
@@ -48,6 +48,9 @@ class Rules:
     min_updates: int
     has_rounds: bool
     has_grace: bool
+    #: Whether a version waits for clients that are far behind, and whether it knows their sizes.
+    waits_for_slow: bool
+    weighs_clients: bool
     is_masked: bool
     #: Whether the strategy wants to receive evaluations.
     strategy_listens: bool
@@ -58,37 +61,33 @@ class Rules:
 
 
 @dataclass
-class Attempts:
-    """The attempts at one version. A site answers each attempt until its update is held."""
-
-    number: int = 0
-    missed_deadlines: int = 0
-    has_site_failed: bool = False
-
-
-@dataclass
-class Rounds:
-    """The open round, and how long clients have needed in the rounds so far."""
+class Round:
+    """The work on the next version."""
 
     SAVED: ClassVar[Saved] = saved_fields(
         _opened="opened", _answered_at="answered_at", _has_fresh="has_fresh", _judged="judged",
-        _queue_moved_at="queue_moved_at", _began="began", _usual_s="usual_s", _recent_s="recent_s",
+        _queue_moved_at="queue_moved_at", _began=None, _usual_s=None, _recent_s=None,
         _answered=None, _examples=None,
     )  # fmt: skip
 
+    #: When it has begun. None until this leader has a version.
+    opened: float | None = None
     #: Whether a client has trained the round's version. Without this condition, two halves of the
     #: sites could end each other's rounds, and always be late.
-    has_fresh: bool
-    #: When the round has begun. None until this leader has a version.
-    opened: float | None = None
-    answered_at: float = -inf
-    #: The last result that was a wait, after the number of clients that were at work then.
+    has_fresh: bool = False
+    #: The number of clients at work, the quorum and the wait, when it was last told to wait.
     judged: tuple[int, bool, tuple[object, ...]] | None = None
-    #: When a turn has last left the workers' queue.
+    #: How often its version was published anew. A site answers each time until its update is held.
+    attempt: int = 0
+    missed_deadlines: int = 0
+    has_site_failed: bool = False
+    #: When this leader has last counted an update, and when a turn has last left the queue.
+    answered_at: float = -inf
     queue_moved_at: float = -inf
-    began: dict[str, float] = field(default_factory=dict)
-    usual_s: dict[str, float] = field(default_factory=dict)
-    recent_s: list[float] = field(default_factory=list)
+
+    def following(self, now: float) -> Round:
+        """Returns the round of a version that is made now."""
+        return Round(now, answered_at=self.answered_at, queue_moved_at=self.queue_moved_at)
 
 
 class KnownEvaluations:
@@ -137,6 +136,7 @@ class Run:
         for version, records in checkpoint.history:
             selector.observe(version, records)
         strategy_decides = hasattr(strategy, "due_at")
+        waits_for_slow = experiment.has_rounds or _has_pace(experiment)
         self.rules = Rules(
             DecisionRules.of(experiment, strategy_decides),
             # A secretly sampled version waits for its whole cohort.
@@ -144,6 +144,8 @@ class Run:
             min_updates=experiment.min_updates,
             has_rounds=experiment.has_rounds,
             has_grace=experiment.has_grace,
+            waits_for_slow=waits_for_slow,
+            weighs_clients=waits_for_slow and experiment.privacy is None,
             is_masked=experiment.secure_aggregation is not None,
             strategy_listens=listener_of(strategy) is not None,
             is_shortened=is_shortened,
@@ -170,8 +172,8 @@ class Run:
         # Sums of masked updates are the same in any order.
         in_client_order = experiment.aggregation.deterministic and not self.rules.is_masked
         self.buffer = Buffer(strategy, checkpoint, in_client_order, experiment.quorum)
-        self.attempts = Attempts(checkpoint.attempt)
-        self.rounds = Rounds(any(not record.staleness for record in checkpoint.buffered))
+        has_fresh = any(not record.staleness for record in checkpoint.buffered)
+        self.round = Round(has_fresh=has_fresh, attempt=checkpoint.attempt)
         #: What it waits for. None if the run makes no version now.
         self.wait: Wait | None = None
         #: Why the buffer that waits for its masks was closed. A restart forgets the reason.
@@ -199,13 +201,28 @@ class Run:
         )
         last = [*chain(*checkpoint.recent, checkpoint.buffered)]
         known = checkpoint.firsts + last
-        self.stragglers = StragglerWait(experiment, known, lambda: self.buffer.remembers)
+        for record in known if self.rules.weighs_clients else ():
+            self.roster.note_examples(record.client, record.examples)
         hangs = HangDetector(known)
         self.liveness = LivenessTracker(experiment, self.roster, hangs, checkpoint.failed_sites)
         self.failures = FailedTrainings(experiment.concurrency)
         self.workers = Workers()
         self.dispatcher = Dispatcher(experiment, self.turns, self.workers, hangs, last)
         self.worker_failures = WorkerFailures(self.turns, self.workers, self.dispatcher)
+
+
+def _has_pace(experiment: Experiment) -> bool:
+    """Returns whether this is a run of ``paced`` whose keys leave the pace to the strategy."""
+    participation = experiment.participation
+    return (
+        experiment.aggregation.strategy == "paced"
+        and experiment.awaits_trainings
+        and (participation.mode, participation.selection) == ("concurrent", UNIFORM)
+        and experiment.aggregation.quorum is None
+        and experiment.privacy is None
+        and experiment.has_own_speeds
+        and experiment.everybody <= 500
+    )
 
 
 def _why_not_from_sites(experiment: Experiment, has_study: bool) -> str:

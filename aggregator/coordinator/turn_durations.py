@@ -31,6 +31,9 @@ _LEAD_S = 1.0
 _UNFINISHED = 1.3
 #: A worker that sits rounds out is tried again after the time of so many of its turns.
 _RETRY_TURNS = 20
+#: Links are slow if a turn's transfers take so many seconds, and this part of its training.
+_SLOW_TRANSFERS_S = 0.25
+_SLOW_TRANSFERS = 0.1
 
 
 @dataclass(slots=True)
@@ -65,6 +68,8 @@ class TurnDurations:
         self._recent: deque[_Turn] = deque(maxlen=_RECENT)
         #: Each worker's last two turns. One alone may have been slow by chance, or have compiled.
         self._last: dict[str, list[_Turn]] = {}
+        #: Running means of the two parts of a turn.
+        self._transfers_s = self._train_s = 0.0
 
     def __contains__(self, client: str) -> bool:
         return client in self._work
@@ -72,6 +77,11 @@ class TurnDurations:
     def knows_pace(self, worker: str) -> bool:
         """Returns whether this worker has finished a turn, or lost a race for one."""
         return worker in self._last
+
+    @property
+    def has_slow_links(self) -> bool:
+        """Whether workers would rest for a notable time between two rounds."""
+        return self._transfers_s > max(_SLOW_TRANSFERS_S, _SLOW_TRANSFERS * self._train_s)
 
     def add(
         self, update: UpdateFacts, seen_s: float, losers: Mapping[str, float], now: float
@@ -81,6 +91,8 @@ class TurnDurations:
         seen_s: the leader's own measure, or 0. losers: how long others have trained it in vain.
         """
         transfers_s = (update.download_s or 0.0) + (update.upload_s or 0.0)
+        self._transfers_s += (transfers_s - self._transfers_s) / 8
+        self._train_s += (update.train_s - self._train_s) / 8
         work = self._work.pop(update.client, None) or _Factor(log(max(1, update.examples)))
         self._work[update.client] = work
         times = {update.worker: (update.train_s, max(transfers_s, seen_s - update.train_s))}

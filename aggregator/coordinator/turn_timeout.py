@@ -58,10 +58,6 @@ class TurnTimeout:
             if len(self._issued) > self._most:
                 del self._issued[next(iter(self._issued))]
 
-    def first_issue(self, assignment_id: str, latest: float) -> float:
-        """Returns when an open turn was first issued. latest: when its time last began again."""
-        return self._issued.get(assignment_id, latest)
-
     def answered(self, assignment_id: str, now: float) -> None:
         """Record how long a turn took until its first update arrived, even if this update was too
         late.

@@ -17,12 +17,14 @@ that ``dp_sgd.trainings`` allows is never free again.
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Container, Iterable, Iterator
+from itertools import takewhile
 from math import inf
 from typing import ClassVar, Literal
 
 from fluffle.aggregator.coordinator.client_selector import NEVER, Selector
 from fluffle.aggregator.coordinator.effects import ResumeState
 from fluffle.aggregator.coordinator.roster import WITH_TURN, Roster
+from fluffle.aggregator.coordinator.turn import Turn
 from fluffle.aggregator.coordinator.turn_timeout import MAX_DROPOUTS, TurnTimeout
 from fluffle.base.checkpoint_fields import Saved, saved_fields
 from fluffle.schemas import Assignment, ClientUpdate, Experiment, Plan, RunStamp
@@ -49,11 +51,11 @@ class Turns(ABC):
     """The turns that were issued and have no answer yet, in the order of their issue."""
 
     SAVED: ClassVar[Saved] = saved_fields(
-        "next", "open", "roster", "unfinished", "resting", "_states", "_in_buffer", "trainings",
-        "between_rounds", "_had_turn", "_noisy_counts", patience="timeout", _overdue="_dropouts",
-        _waits="_lacks_client", first=None, _again=None, _cohort=None, _sampled=None,
-        left_out=None, unpublished=None, waiting=None, _busy=None, _sites_left_out=None,
-        _trains_until=None,
+        "next", "open", "roster", "unfinished", "resting", "_in_buffer", "between_rounds",
+        "_had_turn", patience="timeout", _overdue="_dropouts", _waits="_lacks_client", first=None,
+        _again=None, _cohort=None, _sampled=None, left_out=None, unpublished=None, waiting=None,
+        _busy=None, _sites_left_out=None, _trains_until=None, _states=None, trainings=None,
+        _noisy_counts=None,
     )  # fmt: skip
     #: Whether a turn must train on the version of its issue, and not on a newer one.
     _EXACT_VERSION: ClassVar[bool]
@@ -68,13 +70,11 @@ class Turns(ABC):
     ) -> None:
         #: The number of the next turn.
         self.next = max(checkpoint.turn, INITIALISE + 1)
-        #: The object that decides how long a turn may take.
         self.timeout = TurnTimeout(
             experiment.participation.assignment_deadline_s, experiment.concurrency
         )
-        #: For each assignment id: the assignment, and the time of its issue. The oldest assignment
-        #: comes first.
-        self.open: dict[str, tuple[Assignment, float]] = {}
+        #: By their ids. The one that times out next comes first.
+        self.open: dict[str, Turn] = {}
         #: The client of each turn that has timed out since the last version, oldest first.
         self._dropouts: dict[str, str] = {}
         self._experiment = experiment
@@ -83,8 +83,7 @@ class Turns(ABC):
         #: Whether a client may be in a buffer only once.
         self._once_per_buffer = experiment.secure_aggregation is not None
         self.roster = Roster()
-        #: Each client's state after its last counted update. None if clients keep no state.
-        self._states = dict(checkpoint.states) if plan.keeps_state else None
+        self._keeps_states = plan.keeps_state
         self._names_site_states = plan.keeps_with_server
         self._selector = selector
         self._in_buffer = {record.client for record in checkpoint.buffered}
@@ -99,12 +98,11 @@ class Turns(ABC):
         #: The clients that are chosen again only after all others.
         self._had_turn: set[str] = set()
         self._max_trainings = plan.dp_sgd.trainings if plan.dp_sgd else None
-        #: As ``ResumeState.trainings``.
-        self.trainings = dict(checkpoint.trainings)
-        #: A client's turns repeat its count, because any worker may get them, and a new count would
-        #: cost epsilon.
-        self._noisy_counts = dict(checkpoint.noisy_counts)
-        for client in self.trainings:
+        for client, name in checkpoint.states.items() if plan.keeps_state else ():
+            self.roster.record(client).kept_state = name
+        for client, trainings in checkpoint.trainings.items():
+            record = self.roster.record(client)
+            record.trainings, record.noisy_count = trainings, checkpoint.noisy_counts.get(client)
             is_listed = client in experiment.residents or not is_site(client)
             if is_listed and self.trainings_left(client) <= 0:
                 self.roster.move(client, "reach limit")
@@ -141,7 +139,7 @@ class Turns(ABC):
 
     def stop(self) -> None:
         """End all turns, because the run is over."""
-        self.unfinished = [turn.client for turn, _ in self.open.values() if turn.kind == "train"]
+        self.unfinished = [t.client for t in self.open.values() if t.assignment.kind == "train"]
         self.open.clear()
         self._lacks_client = False
 
@@ -173,9 +171,9 @@ class Turns(ABC):
         """Returns the name of the state from which the client's next turn continues. Returns None
         if clients keep no state, and for a site that manages its own.
         """
-        if self._states is None or (is_site(client) and not self._names_site_states):
+        if not self._keeps_states or (is_site(client) and not self._names_site_states):
             return None
-        return self._states.get(client, "")
+        return self.roster[client].kept_state
 
     def is_superseded(self, update: ClientUpdate) -> bool:
         """Returns whether this update started from an old state of its client. This is the case if
@@ -207,24 +205,24 @@ class Turns(ABC):
                 self.between_rounds.add(update.client)
             if self._experiment.participation.once_per_version and update.base_version == version:
                 self.roster.move(update.client, "pause")
-        if self._states is not None:
+        if self._keeps_states:
             name = state_name(update.after or "", update.turn, update.base_version)
-            self._states[update.client] = name
+            self.roster.record(update.client).kept_state = name
 
     def trainings_left(self, client: str) -> float:
         """Returns how many more updates the client may send in this run."""
-        return (self._max_trainings or inf) - self.trainings.get(client, 0)
+        return (self._max_trainings or inf) - self.roster[client].trainings
 
     def count_training(self, update: ClientUpdate) -> None:
         """Count an update, also a rejected one, towards its client's limit."""
         if self._max_trainings is None or update.turn == INITIALISE:
             return
         name = update.client
-        self.trainings[name] = self.trainings.get(name, 0) + 1
-        self._noisy_counts.setdefault(name, update.examples)
+        client = self.roster.record(name)
+        client.trainings += 1
+        client.noisy_count = client.noisy_count or update.examples
         if self.trainings_left(name) > 0:
             return
-        client = self.roster[name]
         if client.state in WITH_TURN and client.turn and client.turn.turn != update.turn:
             self.close(client.turn.assignment_id)  # the late update has taken this turn's place
         self.roster.move(name, "reach limit").until = -inf
@@ -244,8 +242,7 @@ class Turns(ABC):
         self._in_buffer.discard(client)
         self.between_rounds.discard(client)
         self._selector.mark_free(client)
-        if self._states is not None:
-            self._states.pop(client, None)
+        self.roster[client].kept_state = ""
 
     def end_quarantine(self, client: str) -> None:
         """Give a client turns again, if it is quarantined."""
@@ -255,18 +252,17 @@ class Turns(ABC):
 
     def close(self, update_id: str, event: Literal["finish", "drop"] = "finish") -> bool:
         """End a turn, with its answer or without. Returns False if the turn was not open."""
-        entry = self.open.pop(update_id, None)
-        if entry is None:
+        turn = self.open.pop(update_id, None)
+        if turn is None:
             return False
-        self.roster.move(entry[0].client, event)
-        self._selector.mark_free(entry[0].client)
+        self.roster.move(turn.client, event)
+        self._selector.mark_free(turn.client)
         return True
 
-    def open_turn_of(self, client: str) -> Assignment | None:
+    def open_turn_of(self, client: str) -> Turn | None:
         """Returns the turn in which a pooled client should train now, if it has one."""
-        turn = self.roster[client].turn
-        is_open = turn is not None and turn.kind == "train" and turn.assignment_id in self.open
-        return turn if is_open else None
+        last = self.roster[client].turn
+        return self.open.get(last.assignment_id) if last and last.kind == "train" else None
 
     def has_timed_out(self, update_id: str) -> bool:
         """Returns whether this turn has ended at its deadline, since the last version."""
@@ -285,7 +281,7 @@ class Turns(ABC):
         """End a turn whose training has failed. Returns False if the turn was not open."""
         if update_id not in self.open:
             return False
-        assignment, _ = self.open[update_id]
+        assignment = self.open[update_id].assignment
         self.close(update_id)
         if assignment.kind == "train":
             self.roster.move(assignment.client, "fail").turn = assignment
@@ -320,47 +316,42 @@ class Turns(ABC):
         experiment = self._experiment
         return not experiment.residents and len(self.roster.among("paused")) >= experiment.everybody
 
-    def time_out(self, now: float, is_awaited: Callable[[str], bool]) -> list[Assignment]:
+    def time_out(self, now: float, is_awaited: Callable[[Turn], bool]) -> list[Assignment]:
         """End the turns that have no answer at their deadline. Returns these turns as dropouts.
 
         is_awaited: as ``Dispatcher.awaits``.
         """
-        due = []
-        for assignment, issued in self.open.values():
-            if issued + self.timeout.seconds > now:
-                break
-            due.append(assignment)
+        seconds = self.timeout.seconds
         has_limit = self._experiment.participation.assignment_deadline_s is not None
         dropped = []
-        for assignment in due:
-            waits = assignment.kind == "train" and is_awaited(assignment.assignment_id)
-            if has_limit or not (waits or self._is_at_work(assignment.client, now)):
-                self.close(assignment.assignment_id, "drop")
-                dropped.append(assignment)
-                self._dropouts[assignment.assignment_id] = assignment.client
-                if len(self._dropouts) > MAX_DROPOUTS:
-                    del self._dropouts[next(iter(self._dropouts))]
-            else:
-                self.prolong(assignment, now)
+        for turn in [*takewhile(lambda turn: turn.timed_from + seconds <= now, self.open.values())]:
+            if not has_limit and (is_awaited(turn) or self._is_at_work(turn.client, now)):
+                self.prolong(turn, now)
+                continue
+            self.close(turn.id, "drop")
+            dropped.append(turn.assignment)
+            self._dropouts[turn.id] = turn.client
+            if len(self._dropouts) > MAX_DROPOUTS:
+                del self._dropouts[next(iter(self._dropouts))]
         return dropped
 
-    def prolong(self, turn: Assignment, now: float) -> None:
+    def prolong(self, turn: Turn, now: float) -> None:
         """Let an open turn's time begin again, unless the experiment limits it."""
         if self._experiment.participation.assignment_deadline_s is None:
-            del self.open[turn.assignment_id]  # the oldest turn must stay the first
-            self.open[turn.assignment_id] = (turn, now)
+            turn.timed_from = now
+            self.open[turn.id] = self.open.pop(turn.id)
 
     def next_call(self) -> float:
         """Returns the time when the oldest turn times out, or the time when a client becomes
         available for a waiting turn, whichever is earlier.
         """
-        first = next((issued for _, issued in self.open.values()), NEVER)
+        first = next((turn.timed_from for turn in self.open.values()), NEVER)
         timeout_at = first + self.timeout.seconds
         return min(timeout_at, self._selector.next_arrival) if self._lacks_client else timeout_at
 
     def open_numbers(self) -> Iterator[int]:
         """Yields the number of each open turn."""
-        return (assignment.turn for assignment, _ in self.open.values())
+        return (turn.assignment.turn for turn in self.open.values())
 
     def _release_failed(self, client: str) -> None:
         self.roster.move(client, "release")
@@ -421,16 +412,17 @@ class Turns(ABC):
             version=version,
             exact_version=self._EXACT_VERSION,
             after=self.state_of(client),
-            noisy_count=self._noisy_counts.get(client),
+            noisy_count=self.roster[client].noisy_count,
         )
         self.next += 1
         return self._add(assignment, now)
 
     def _add(self, assignment: Assignment, now: float) -> Assignment:
-        self.open[assignment.assignment_id] = (assignment, now)
+        self.open[assignment.assignment_id] = Turn(assignment, now, now, sent_at=now)
         if assignment.kind == "train":
             self.timeout.issued(assignment.assignment_id, now)
         client = self.roster.move(assignment.client, "ask")
         client.turn = assignment
         client.began = assignment.version
+        client.asked_at = now
         return assignment

@@ -38,10 +38,11 @@ def handle(run: Run, update: ClientUpdate, now: float) -> Iterator[Effect]:
         run.rest.count(record, run.admission.changes.is_new_in(record), now)
         yield from run.admission.changes.count(record, run.version + 1)
     yield Hold(update.update_id)
+    run.dispatcher.counted(update)
+    rounds.note_time(run, update, now)
     run.turns.note_contribution(update, run.version)
     rounds.note_answer(run, update, now)
     run.failures.end_row()
-    run.dispatcher.counted(update)
     yield from run.worker_failures.succeeded(update, now)
     run.buffer.add(update, record)
     _note_training(run, update, is_usable=True, now=now)
@@ -76,6 +77,7 @@ def _reject(run: Run, update: ClientUpdate, reason: str, now: float) -> Iterator
         detail = run.admission.columns.misfit(update)
     yield Reject(update.update_id, reason, detail)
     if reason in OF_THE_TRAINING or reason in OF_THEIR_TIME:
+        rounds.note_time(run, update, now)
         _note_training(run, update, is_usable=reason in OF_THEIR_TIME, now=now)
     if reason in OF_THE_TRAINING:
         why = f"{reason}, {detail or REASONS[reason]}{ADVICE.get(reason, '')}"

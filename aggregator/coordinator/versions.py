@@ -12,11 +12,11 @@ from collections.abc import Iterator
 
 import numpy as np
 
-from fluffle.aggregator.coordinator import rounds, run_end
+from fluffle.aggregator.coordinator import run_end
 from fluffle.aggregator.coordinator.effects import Effect, MakeVersion, Publish, Unmask
 from fluffle.aggregator.coordinator.partial_checkpoints import save_buffer
 from fluffle.aggregator.coordinator.publishing import publish
-from fluffle.aggregator.coordinator.state import Attempts, Run
+from fluffle.aggregator.coordinator.state import Run
 from fluffle.aggregator.strategies.extras import uses_time
 from fluffle.schemas import Masks, UnmaskRequest
 from fluffle.schemas.codec import one_line
@@ -75,7 +75,7 @@ def make(run: Run, closed_by: str, now: float) -> Iterator[Effect]:
     state = run.buffer.state
     turn = run.turns.resume_from
     is_last = run.version >= run.experiment.experiment.versions
-    run.attempts = Attempts()
+    run.round = run.round.following(now)
     published = None if is_last else _start_round(run, now)
     model = None if published is None else published.model
     step_s = at_s if uses_time(run.strategy) else None
@@ -89,9 +89,11 @@ def make(run: Run, closed_by: str, now: float) -> Iterator[Effect]:
 
 
 def _start_round(run: Run, now: float) -> Publish:
-    run.liveness.start_version(now)
+    run.liveness.start_version(run.version, now)
     run.rest.begin_if_learnt(now)
-    rounds.start(run, now)
+    # Without a memory, fast clients would fill one small quorum after the other.
+    if run.experiment.aggregation.quorum is None or run.buffer.remembers or not run.turns.open:
+        run.turns.between_rounds.clear()
     return publish(run)
 
 

@@ -39,7 +39,7 @@ class WorkerFailures:
         has_released_noise = self._dispatcher.adds_noise and isinstance(answer, ClientUpdate)
         if turn is None or not self._workers or has_released_noise:
             return False
-        is_late = answer.update_id != turn.assignment_id
+        is_late = answer.update_id != turn.id
         if is_late and not self._turns.has_timed_out(answer.update_id):
             return False
         self._workers.failed(worker, client, now)
@@ -63,7 +63,7 @@ class WorkerFailures:
         that this worker has reported before.
         """
         turn = self._turns.open_turn_of(answer.client)
-        if turn is None or turn.assignment_id != answer.update_id:
+        if turn is None or turn.id != answer.update_id:
             return None
         error = self._errors.get(answer.client, {}).get(answer.worker)
         if error is None or was_lost:

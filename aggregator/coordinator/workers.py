@@ -12,8 +12,7 @@ from math import ceil, inf
 
 from fluffle.aggregator.coordinator.blame import backoff_s
 from fluffle.aggregator.coordinator.liveness import WORKER_REPORTED_S
-from fluffle.schemas import ClientUpdate, Experiment
-from fluffle.schemas.wire.field_types import is_site
+from fluffle.schemas import Experiment
 
 #: After so many backoffs, or failures of different clients in a row, no client waits for a worker.
 BROKEN_AFTER_BACKOFFS = 3
@@ -29,9 +28,6 @@ _UPDATES_PER_SLOT = 6
 _TURNS_PER_SLOT = 1.5
 #: A worker that was there before a restart has joined the new leader after so many seconds.
 _REJOIN_S = 10.0
-#: Links are slow if a turn's transfers take so many seconds, and this part of its training.
-_SLOW_TRANSFERS_S = 0.25
-_SLOW_TRANSFERS = 0.1
 
 
 @dataclass(slots=True)
@@ -71,8 +67,6 @@ class Workers:
     def __init__(self) -> None:
         self._workers: dict[str, _Worker] = {}
         self._return_until = -inf
-        #: Running means of the times of a turn.
-        self._transfers_s = self._train_s = 0.0
 
     def __len__(self) -> int:
         return len(self._workers)
@@ -91,18 +85,6 @@ class Workers:
         if len(self._workers) > MAX_WORKERS:
             self.leave(next(iter(self._workers)))
         return is_new
-
-    def note_times(self, update: ClientUpdate) -> None:
-        """Note how long a worker has needed for a training, and for its transfers."""
-        if not is_site(update.client):
-            transfers_s = (update.download_s or 0.0) + (update.upload_s or 0.0)
-            self._transfers_s += (transfers_s - self._transfers_s) / 8
-            self._train_s += (update.train_s - self._train_s) / 8
-
-    @property
-    def waits_for_links(self) -> bool:
-        """Whether workers would rest for a notable time between two rounds."""
-        return self._transfers_s > max(_SLOW_TRANSFERS_S, _SLOW_TRANSFERS * self._train_s)
 
     def expect(self, name: str, now: float) -> None:
         """Note a worker that an earlier leader has known. It has no slots until it is heard."""

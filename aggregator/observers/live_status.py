@@ -85,10 +85,8 @@ class StatusObserver(Observer):
         filled, goal = _buffer_progress(experiment, held)
         evaluated = coordinator.evaluations.newest
         trouble = self._port.waits()
-        first_issue = coordinator.turns.timeout.first_issue
-        began = ((turn, first_issue(name, at)) for name, (turn, at) in turns.items())
-        oldest = nsmallest(MAX_NAMED, began, key=lambda one: one[1])
-        trainers = presence.trainers({turn.client: issued for turn, issued in oldest})
+        oldest = nsmallest(MAX_NAMED, turns.values(), key=lambda turn: turn.issued_at)
+        trainers = presence.trainers({turn.client: turn.issued_at for turn in oldest})
         return RunStatus.model_construct(
             run_id=coordinator.run.run_id,
             epoch=coordinator.run.epoch,
@@ -114,12 +112,12 @@ class StatusObserver(Observer):
             turns=[
                 OpenTurn.model_construct(
                     client=turn.client,
-                    version=max(0, turn.version),
-                    for_s=max(0.0, now - issued),
+                    version=max(0, turn.assignment.version),
+                    for_s=max(0.0, now - turn.issued_at),
                     worker=trainers.get(turn.client),
                     name=self._name_of(turn.client),
                 )
-                for turn, issued in oldest
+                for turn in oldest
             ],
             workers=presence.workers,
             pooled_workers=presence.pooled_workers,

@@ -347,10 +347,10 @@ class World:
         clients = [
             repr((
                 astuple(player),
-                astuple(coordinator.roster[name])[:-1],
+                astuple(coordinator.roster[name])[:5],
                 [of_clients.get(name) for of_clients in pauses],
                 coordinator.buffer.clients.count(name),
-                [at for turn, at in coordinator.turns.open.values() if turn.client == name],
+                [t.timed_from for t in coordinator.turns.open.values() if t.client == name],
             ))
             for name, player in self.players.items()
         ]  # fmt: skip

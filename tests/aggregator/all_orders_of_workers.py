@@ -101,7 +101,7 @@ class World:
 
     def copy(self) -> World:
         constants = self.experiment, self.strategy, RUN, self.coordinator.plan
-        turns = [turn for turn, _ in self.coordinator.turns.open.values()]
+        turns = [turn.assignment for turn in self.coordinator.turns.open.values()]
         return copy.deepcopy(self, {id(one): one for one in (*constants, *turns)})
 
     # ---- events
@@ -226,7 +226,7 @@ class World:
                 elif self.now >= worker.vanished_at + MISSED_S:
                     turns = self.coordinator.turns.open
                     lost = turns.get(worker.uploads.update_id) if worker.uploads else None
-                    held = filter(None, (worker.turn, lost and lost[0]))
+                    held = filter(None, (worker.turn, lost and lost.assignment))
                     self.queue.extendleft((turn, False) for turn in held)
                     worker.turn = worker.uploads = None
             if self.now >= self.timer:

@@ -344,7 +344,7 @@ def test_a_turn_keeps_its_age_when_its_time_begins_again(tmp_path: Path) -> None
     run = Federation(tmp_path / "run")
     run.answer(1)
     coordinator = run.service.coordinator
-    (first, _), *_ = coordinator.turns.open.values()
+    first, *_ = coordinator.turns.open.values()
     run.now += 28
     coordinator.turns.prolong(first, run.now)
     context = RunContext(run.experiment, run.folder, now=lambda: run.now)

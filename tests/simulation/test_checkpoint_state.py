@@ -21,7 +21,7 @@ from tests.simulation.stopping import Crash, experiment, record, start
 NOT_SAVED = {
     "Interrupted": """clock service busy_s earlier_s events crashes _arrivals _checkpoint _clients
         _code _evaluations _event_log _events _experiment _folder _helper _port _schedule _own_state
-        _started _states _stop _trainers _remote devices slots""",
+        _has_outdated_checkpoint _started _states _stop _trainers _remote devices slots""",
     "Clock": "",
     "Arrivals": "_always_there _clients _count _next_start _service",
     "Clients": """trainings _at_work _counts _events _fetched _log _meanwhile _patience_s _pool
@@ -43,23 +43,22 @@ NOT_SAVED = {
     "Coordinator": "rules experiment run plan plugins liveness roster rest",
     "Run": """experiment strategy stamp plan rules trigger rest liveness has_evaluator wait
         asks_sites failed_initialisers one_per_client""",
-    "Attempts": "",
     # The data of a simulation never change.
     "KnownEvaluations": "site_means compared_from evaluated",
     # A simulation has no workers.
-    "Workers": "_workers _return_until _train_s _transfers_s",
+    "Workers": "_workers _return_until",
     "Dispatcher": """adds_noise finished look_at queue _experiment _is_cohort _may_speculate
-        _may_drop_out _hangs _durations _records _unsent _suspects _last_place _taken
+        _may_drop_out _hangs durations _unsent _suspects _last_place _taken
         _has_slots_since _resumes_at _starving _earlier""",
     "WorkerFailures": "_errors _failed_on",
     "Buffer": "expected together_bytes _in_client_order _masked _quorum _strategy _summing"
     " _update_bytes",
     "ConcurrentTurns": """_names_site_states _concurrency _experiment _once_per_buffer _run
-        _max_trainings _selector""",
+        _max_trainings _keeps_states _selector""",
     "CohortTurns": """_names_site_states _concurrency _experiment _once_per_buffer _run
-        _max_trainings _sampling_key _selector""",
+        _max_trainings _keeps_states _sampling_key _selector""",
     "Roster": "",
-    "Rounds": "",
+    "Round": "",
     "TurnTimeout": "_most _said",
     # A selection observes the ledger's versions again.
     "Selector": "_absent _admits_all _arrival _clients _duration _seed selection",
@@ -67,7 +66,6 @@ NOT_SAVED = {
         _rejects_long _compares_in_buffer
         _too_long changes _drift columns""",
     "OutlierDetector": "_table _sends _medians _maxima _scales _first_lengths",
-    "StragglerWait": "_allowance _experiment _remembers _trainings_end_run",
     "EarlyStopping": "_table",
     "Timers": "hold_s _experiment",
     "FailedTrainings": "_tries",

@@ -86,6 +86,19 @@ def test_a_finished_run_keeps_its_formula() -> None:
 
 @of_0_9
 @pytest.mark.usefixtures("unpacked")
+def test_a_finished_simulation_that_is_extended_keeps_all_its_versions() -> None:
+    run = Path("runs/default-virtual")
+    before = versions(run)
+    for more in (2, 4):
+        go_on(run.name, "--set", f"versions={len(before) + more}")
+    assert (versions(run)[: len(before)], len(versions(run))) == (before, len(before) + 5)
+    assert fl.load(run).history.time_s.is_monotonic_increasing
+    assert not [*run.glob("replaced-*")]
+    assert asked("verify", run)["problems"] == []
+
+
+@of_0_9
+@pytest.mark.usefixtures("unpacked")
 def test_the_first_step_without_a_memory_is_the_mean_of_the_open_buffer() -> None:
     with closing(LedgerReader(Path("runs/sampled-real-stopped"))) as ledger:
         retired, experiment = ledger.load().state, ledger.experiment

@@ -188,6 +188,7 @@ def _simulated(
         states=ClientStates(run.folder / STATES) if run.experiment.keeps_models else None,
         trainers=shared.of if shared else make_trainer,
         checkpoint=resumption.checkpoint,
+        ended_s=resumption.ended_s,
     )
 
 

@@ -21,9 +21,9 @@ from fluffle.aggregator.coordinator.effects import UpdateRecord
 from fluffle.aggregator.coordinator.failed_trainings import FailedTrainings
 from fluffle.aggregator.coordinator.outliers import OutlierDetector
 from fluffle.aggregator.coordinator.roster import Client, Roster
-from fluffle.aggregator.coordinator.state import Rounds
-from fluffle.aggregator.coordinator.straggler_wait import StragglerWait
+from fluffle.aggregator.coordinator.state import Round
 from fluffle.aggregator.coordinator.timers import Timers
+from fluffle.aggregator.coordinator.turn import Turn
 from fluffle.aggregator.coordinator.turn_timeout import TurnTimeout
 from fluffle.aggregator.coordinator.turns import Turns
 from fluffle.aggregator.leader import Leader
@@ -65,8 +65,7 @@ PARTS: Mapping[str, type] = {
     "Selector": Selector,
     "UpdateAdmission": UpdateAdmission,
     "Recent": OutlierDetector,
-    "Pacing": StragglerWait,
-    "Rounds": Rounds,
+    "Rounds": Round,
     "Stopping": EarlyStopping,
     "Timers": Timers,
     "Failures": FailedTrainings,
@@ -81,6 +80,7 @@ RECORDS: Mapping[str, type] = {
     "Evaluation": Evaluation,
     "UpdateRecord": UpdateRecord,
     "Client": Client,
+    "Turn": Turn,
     "Place": ArchiveLocation,
     "InFlight": InFlight,
     "TurnStart": TurnStart,
@@ -90,10 +90,13 @@ RECORDS: Mapping[str, type] = {
     "DueEvaluation": DueEvaluation,
 }
 
+#: The stored names of parts that no longer exist. ``earlier`` reads them.
+_RETIRED = {"Pacing": ["_examples", "_total", "has_waited"]}
+
 
 def layout() -> dict[str, list[str]]:
     """Returns all stored names that this release knows, by class."""
-    return {name: sorted(names_of(kind)) for name, kind in {**PARTS, **RECORDS}.items()}
+    return {name: sorted(names_of(kind)) for name, kind in {**PARTS, **RECORDS}.items()} | _RETIRED
 
 
 def is_known_layout(stored: Mapping[str, list[str]]) -> bool:

@@ -3,8 +3,10 @@
 from typing import Any
 
 from fluffle.aggregator.coordinator.coordinator import Coordinator
+from fluffle.aggregator.coordinator.turn import Turn
 from fluffle.aggregator.strategies.methods.balanced.earlier import state_after
 from fluffle.schemas import GlobalModel
+from fluffle.simulation.checkpoint_state import restore_state
 
 
 def convert_waits(coordinator: Coordinator, stored: dict[str, Any]) -> None:
@@ -27,6 +29,33 @@ def convert_waits(coordinator: Coordinator, stored: dict[str, Any]) -> None:
         roster.move(name, "fail").turn = turn
     for name in turns.get("waiting", ()):
         roster.move(name, "pause")
+
+
+def convert_clients(coordinator: Coordinator, stored: dict[str, Any]) -> None:
+    """Before 0.11.0, checkpoints had a dict for each fact about clients, and no record for a turn.
+
+    stored: as for ``convert_waits``.
+    """
+    turns = stored["turns"]
+    if "_states" not in turns:
+        return
+    turns["open"] = {name: Turn(turn, at, at) for name, (turn, at) in turns["open"].items()}
+    roster = coordinator.roster
+    from_ledger = roster.clients
+    restore_state(roster, turns.pop("roster", {}))
+    facts = {
+        "kept_state": turns["_states"],
+        "trainings": turns.get("trainings"),
+        "noisy_count": turns.get("_noisy_counts"),
+        "examples": stored.get("pacing", {}).get("_examples"),
+    }
+    for field, values in facts.items():
+        if values is None:
+            values = {name: getattr(client, field) for name, client in from_ledger.items()}
+        for name, value in values.items():
+            setattr(roster.record(name), field, value)
+    sizes = [client.examples for client in roster.clients.values() if client.examples]
+    roster.sizes = len(sizes), sum(sizes)
 
 
 def convert_formula(coordinator: Coordinator, parts: dict[str, Any], now: float) -> None:

@@ -12,7 +12,6 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from fluffle.aggregator.coordinator.straggler_wait import straggler_allowance
 from fluffle.aggregator.ledger.checksum import SEAL
 from fluffle.aggregator.ledger.corruption_checks import diagnose_damage, is_torn
 from fluffle.aggregator.ledger.disk import explain_write_errors
@@ -46,6 +45,8 @@ class Resumption:
     #: Why the run begins again, or "", and which version it had reached.
     why_again: str = ""
     version: int = 0
+    #: The virtual time of the ledger's newest version, if the run goes on from there instead.
+    ended_s: float | None = None
 
     def prepare(self) -> None:
         """Return the folder to its checkpoint, or let its run begin again. A finished run is then
@@ -82,6 +83,7 @@ def resumption_of(run: RunContext) -> Resumption:
         has_ended = meta.get("status") == "finished"
         if has_ended and ledger.experiment.experiment == run.experiment.experiment:
             return Resumption(run)
+        is_retired = retired_formula(ledger.experiment) is not None
     try:
         if has_changes:
             raise UnusableCheckpoint("its code or data have changed")
@@ -90,6 +92,8 @@ def resumption_of(run: RunContext) -> Resumption:
         _check_reaches(run.experiment, version, made_s)
     except UnusableCheckpoint as why:
         return Resumption(run, why_again=str(why), version=version)
+    if has_ended and is_retired:  # today's rule could not make its last versions again
+        return Resumption(run, ended_s=made_s)
     return Resumption(run, checkpoint)
 
 
@@ -119,12 +123,6 @@ def _check_fits(checkpoint: Checkpoint, run: RunContext, meta: dict[str, str]) -
         raise UnusableCheckpoint(f"{key} has changed")
     if Plan.of(began, "delta") != Plan.of(experiment, "delta"):
         raise UnusableCheckpoint("the clients' training depends on the changed limits")
-    before, now = straggler_allowance(began), straggler_allowance(experiment)
-    has_other_pace = now < before or (now > before and checkpoint.about.has_waited)
-    if has_other_pace and not retired_formula(checkpoint.experiment):
-        raise UnusableCheckpoint(
-            "how long fast clients wait for slow ones depends on experiment.versions"
-        )
     if experiment.privacy is not None and column_of(experiment, run.code) != noise_of(meta)[1]:
         raise UnusableCheckpoint("the noise of privacy.mechanism depends on experiment.versions")
 

@@ -46,7 +46,7 @@ from fluffle.simulation.checkpoints import Checkpoint, CheckpointMetadata, save
 from fluffle.simulation.client_availability import Arrivals
 from fluffle.simulation.clients import Clients
 from fluffle.simulation.disk_space import check_disk_space
-from fluffle.simulation.earlier import convert_formula, convert_waits, newest_model
+from fluffle.simulation.earlier import convert_clients, convert_formula, convert_waits, newest_model
 from fluffle.simulation.evaluations import DueEvaluation, Evaluations
 from fluffle.simulation.events import EVENTS, Clock, EventLog, Events
 from fluffle.simulation.in_flight import bundles_of, bytes_in_flight
@@ -80,13 +80,16 @@ class VirtualRun:
         states: ClientStates | None = None,
         trainers: Callable[[Plan], LocalTrainer] = make_trainer,
         checkpoint: Checkpoint | None = None,
+        ended_s: float | None = None,
     ) -> None:
         """remote: the processes that train. Default: ``slots`` threads.
         trainers: a function that returns a trainer for each thread. By default, each thread gets a
         new trainer.
-        checkpoint: from which the run continues (``resuming``).
+        checkpoint, ended_s: as in ``Resumption``.
         """
         self.clock = Clock()
+        self.clock.jump(ended_s or 0.0)
+        self._has_outdated_checkpoint = ended_s is not None
         experiment = run.experiment
         self._schedule = CheckpointSchedule(experiment, run.pauses)
         self._arrivals = Arrivals(experiment, run.client_names)
@@ -145,6 +148,8 @@ class VirtualRun:
                 self._restore(self._checkpoint)
             else:
                 self._process_due_work()
+            if self._has_outdated_checkpoint and self.service.leader is not None:
+                self._save(self.service.leader)
             self._loop(pool)
             if pool.lost is not None and self.service.outcome is None:
                 raise pool.lost
@@ -320,7 +325,6 @@ class VirtualRun:
             virtual_s=self.clock.now,
             wall_s=self.earlier_s + began - self._started,
             own_state=self._own_state.changed_attribute(),
-            has_waited=coordinator.straggler_wait.has_waited,
         )
         constants = coordinator.run, coordinator.plan
         try:
@@ -349,6 +353,7 @@ class VirtualRun:
         value = checkpoint.load(self._states, constants, cached)
         self._clients.needed_states.restored(coordinator.run.run_id)
         convert_waits(coordinator, value["parts"]["leader"]["coordinator"])
+        convert_clients(coordinator, value["parts"]["leader"]["coordinator"])
         if is_retired:
             convert_formula(coordinator, value["parts"], checkpoint.about.virtual_s)
         for name, part in self._parts(leader).items():

@@ -103,7 +103,7 @@ def test_a_client_has_at_most_one_open_turn_and_concurrency_is_kept(
 ) -> None:
     driver = Driver(task={"clients": 20}, participation={"concurrency": 8}, aggregation=aggregation)
     for _ in range(50):
-        open_clients = [a.client for a, _ in driver.coordinator.turns.open.values()]
+        open_clients = [a.client for a in driver.coordinator.turns.open.values()]
         # In a round, a client keeps its place after its answer.
         answered = 0 if aggregation else driver.coordinator.buffer.size
         assert len(open_clients) == len(set(open_clients)) == 8 - answered

@@ -138,7 +138,7 @@ def test_later_turns_repeat_a_clients_noisy_count_also_after_a_restart(tmp_path,
 
     def told() -> dict[str, int | None]:
         turns = run.service.coordinator.turns.open.values()
-        return {turn.client: turn.noisy_count for turn, _ in turns}
+        return {turn.client: turn.assignment.noisy_count for turn in turns}
 
     run.answer()  # version 0
     assert {*told().values()} == {None}

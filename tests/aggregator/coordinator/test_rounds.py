@@ -22,7 +22,7 @@ from fluffle.aggregator.coordinator.effects import (
 )
 from fluffle.aggregator.strategies.base import model_of
 from fluffle.aggregator.strategies.registry import make_strategy
-from fluffle.schemas import ClientUpdate, Experiment
+from fluffle.schemas import ClientUpdate, Event, Experiment
 from fluffle.schemas.messages import site_update_id
 from tests.aggregator.all_orders import RUN
 
@@ -188,8 +188,8 @@ def test_on_slow_links_no_worker_rests_at_the_end_of_a_round(transfer_s, tables,
     left, sizes = [], []
     for second in range(1, 49):
         for name in "abc":
-            coordinator.workers.hear(name, 1, second, None, 0)
-        turn, _ = next(iter(coordinator.turns.open.values()))
+            coordinator.on_worker(Event(run=RUN, kind="joined", worker=name, slots=1), second)
+        turn = next(iter(coordinator.turns.open.values())).assignment
         update = ClientUpdate(
             run=RUN,
             update_id=turn.assignment_id,

@@ -312,7 +312,8 @@ def test_a_pooled_client_gets_no_turn_while_its_training_hangs(mode, ending):
                 pause_report = PauseReport(int(driver.now), has_steps=True)
                 driver.take(coordinator.on_report(hung.client, driver.now, pause_report))
             for _ in range(12):
-                turns = [turn for turn, _ in coordinator.turns.open.values() if turn != hung]
+                turns = [turn.assignment for turn in coordinator.turns.open.values()]
+                turns = [turn for turn in turns if turn != hung]
                 clients |= {turn.client for turn in turns}
                 for turn in turns:
                     driver.give(to=turn)

@@ -4,7 +4,8 @@ from collections import Counter
 
 import pytest
 
-from fluffle.aggregator.coordinator import turn_record, workers
+from fluffle.aggregator.coordinator import turn as turn_rules
+from fluffle.aggregator.coordinator import workers
 from fluffle.aggregator.coordinator.effects import (
     Assign,
     BlameWorker,
@@ -45,7 +46,7 @@ def test_in_all_orders_no_round_lacks_a_client_that_a_worker_can_train(setting, 
 @pytest.mark.parametrize(
     ("module", "name", "fleet", "fault"),
     [
-        (turn_record, "MAX_RETRIES", "healthy", "a round lacks a client"),
+        (turn_rules, "MAX_RETRIES", "healthy", "a round lacks a client"),
         (workers, "BROKEN_AFTER_CLIENTS", "one is broken", "a client is blamed"),
     ],
 )

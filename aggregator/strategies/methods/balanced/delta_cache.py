@@ -1,6 +1,6 @@
 """A round's mean delta from the last delta of every client, so that a late client keeps its share::
 
-    mean = sum_i p_i a_i Delta_i / max(sum_i p_i a_i, P, 2/3)
+    mean = sum_i p_i a_i Delta_i / max(sum_i p_i a_i, P, 3/4)
 
 p_i is the client's share of the examples, and P is that of the clients that have answered in this
 round. a_i is the part of the delta that is still ahead of the model. If the model stands still, all
@@ -52,11 +52,10 @@ from fluffle.schemas.tensors import Array
 UNUSUAL = 3.0
 #: A client's first delta is compared with so many others.
 _PEERS = 64
-#: With less, a small client's new delta could take the place of a large client's old one.
-LEAST_DIVISOR = 2 / 3
 #: A client is forgotten after this multiple of the rounds that its last training took.
 ABSENT = 10
-#: If a set quorum or deadline makes a version with a lower P, a momentum would make it swing.
+#: A round with a lower share of the examples is not full. Its small clients must not take the place
+#: of the others, and if a set quorum or deadline has ended it, a momentum would make it swing.
 FULL_ROUND = 0.75
 #: How many deltas may be remembered. The state has this number, because a replay needs that of the
 #: run's start, whoever joins later.
@@ -140,7 +139,7 @@ class LastDeltas:
         """Returns the factor of each delta in the step."""
         start = self._round.start
         parts = [self._share(last) * part_ahead(last.sample, start - last.base) for last in deltas]
-        divisor = max(math.fsum(parts), self._turnout(), LEAST_DIVISOR)
+        divisor = max(math.fsum(parts), self._turnout(), FULL_ROUND)
         factors = [part / divisor for part in parts]
         weight = damping((last.facts.lag, last.facts.examples) for last in self._counting.values())
         if weight < 1:

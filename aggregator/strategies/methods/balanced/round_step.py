@@ -51,8 +51,7 @@ COMPARED_ROUNDS = 128
 #: noise turns many steps while the model still has far to go, so only a sharp turn counts.
 EARLY_ROUNDS = 12
 SHARP_TURN = -0.5
-#: L is this quantile of the deltas' lags, and lowers w by this factor.
-LAG_QUANTILE = 0.4
+#: Each round of delay adds so much to the divisor of the step.
 DAMPING = 1.5
 #: A usual round is a mean over about so many.
 USUAL_ROUNDS = 4
@@ -252,7 +251,7 @@ def _falls(losses: Sequence[float]) -> bool:
 def damping(lags: Iterable[tuple[float, float]]) -> float:
     """Returns w. lags: how many rounds each delta is late, with its weight."""
     lags = sorted(lags)
-    rest = LAG_QUANTILE * math.fsum(weight for _, weight in lags)
+    rest = math.fsum(weight for _, weight in lags) / 2
     for lag, weight in lags:
         if (rest := rest - weight) <= 0:
             return 1 / (1 + DAMPING * lag)

@@ -1,4 +1,4 @@
-"""What the leader knows about an open turn on real workers, and what it does about this turn.
+"""An open turn, and what the leader does about it on real workers.
 
 The broker does not tell who holds a turn, and workers report only trainings that take seconds. So a
 turn is either *reported*, or *unseen*: in the queue, in a short training, or lost. Its time counts
@@ -7,9 +7,11 @@ only from the last moment at which it may have waited for a worker.
 
 from dataclasses import dataclass, field
 from math import inf
-from typing import Literal, NamedTuple
+from typing import ClassVar, Literal, NamedTuple
 
 from fluffle.aggregator.coordinator.turn_durations import beats
+from fluffle.base.checkpoint_fields import Saved, saved_fields
+from fluffle.schemas import Assignment
 from fluffle.schemas.hang_timeout import FIRST_REPORT_S
 
 #: A turn may take this multiple of its usual time, but at least so many seconds more.
@@ -35,12 +37,20 @@ class Attempt:
 
 
 @dataclass(slots=True)
-class TurnRecord:
-    """An open turn."""
+class Turn:
+    """A turn that was issued, and has no answer yet."""
 
+    SAVED: ClassVar[Saved] = saved_fields("assignment", "issued_at", "timed_from")
+
+    assignment: Assignment
+    issued_at: float
+    #: Its timeout counts from this time.
+    timed_from: float
+
+    # ---- only on real workers
     #: When it has last entered the queue, and its place among all that have.
-    sent_at: float
-    place: int
+    sent_at: float = -inf
+    place: int = 0
     #: The last time at which it may have waited for a worker.
     waited_at: float = -inf
     is_unseen: bool = True
@@ -58,13 +68,23 @@ class TurnRecord:
     examples: int = 0
 
     @property
+    def id(self) -> str:
+        """The id of the turn, and of its update."""
+        return self.assignment.assignment_id
+
+    @property
+    def client(self) -> str:
+        """Who trains."""
+        return self.assignment.client
+
+    @property
     def slots(self) -> int:
         """How many slots the turn occupies or waits for."""
         return len(self.attempts) + self.is_unseen
 
 
 class Circumstances(NamedTuple):
-    """All that the next step of a turn depends on, besides its record and the time."""
+    """All that the next step of a turn depends on, besides the turn and the time."""
 
     is_hung: bool
     trusts_reports: bool
@@ -80,7 +100,7 @@ class Circumstances(NamedTuple):
     rival_s: float
 
 
-def next_step(turn: TurnRecord, known: Circumstances, now: float) -> Step:
+def next_step(turn: Turn, known: Circumstances, now: float) -> Step:
     """Returns what becomes of this turn now."""
     if known.is_hung:  # a client whose own code hangs must not occupy one slot after another
         return "abandon"
@@ -92,7 +112,7 @@ def next_step(turn: TurnRecord, known: Circumstances, now: float) -> Step:
     return "retry" if known.may_retry and turn.retries < MAX_RETRIES else "abandon"
 
 
-def _is_slow(turn: TurnRecord, known: Circumstances, now: float) -> bool:
+def _is_slow(turn: Turn, known: Circumstances, now: float) -> bool:
     if not turn.slots:  # its worker is gone
         return True
     if len(turn.attempts) > 1:
