@@ -26,8 +26,6 @@ from fluffle.schemas import Assignment, ClientUpdate
 from fluffle.schemas.wire.field_types import is_site
 
 PATIENCE = 3.0
-#: An expected answer is awaited for this multiple of its time in the round.
-SLACK = 1.3
 #: A wait is judged again when this part of its clients has changed. Otherwise, the time of a round
 #: would grow with the square of its clients.
 _CHANGE = 1 / 32
@@ -139,13 +137,13 @@ def _grace(run: Run, missing: Mapping[str, float], there: float, now: float) -> 
     least_s = 0.0 if run.round.queue_moved_at < opened else 2 * elapsed_s
     usual_s, new = _usual_s(run), run.roster.among("new")
     expected = sorted((_due(run, n, usual_s) - opened, n) for n in missing if n not in new)
-    expected = [(due_s, name) for due_s, name in expected if opened + SLACK * due_s >= now]
+    expected = [(due_s, name) for due_s, name in expected if due_s >= elapsed_s]
     count, until, examples = 0, -inf, there
     for number, (due_s, name) in enumerate(expected, 1):
         examples += run.roster.examples([name])
         pays_s = max(least_s, elapsed_s * examples / there)
         if due_s <= pays_s:
-            count, until = number, opened + min(pays_s, SLACK * due_s)
+            count, until = number, opened + pays_s
     return _wait_for((name for _, name in expected[:count]), until) if until >= now else None
 
 

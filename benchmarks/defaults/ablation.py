@@ -68,6 +68,11 @@ RULES = {
         "short run 5002, half at work: loss over FedAvg's",
         partial(short, 5002, "half at work"),
     ),
+    "not if a later step turns back sharply": (
+        (round_step, "SHARP_TURN", -2.0),
+        "few at work: mean lead",
+        partial(lead, "few at work"),
+    ),
     "not with running statistics": (
         (round_step, "_has_statistics", lambda _: False),
         "Keras, 2 of 10 leave: accuracy",

@@ -49,6 +49,7 @@ from fluffle.schemas import Tensors
 from fluffle.schemas.rows import row_of, sum_on_device
 from fluffle.schemas.tensors import Array
 
+#: A delta that is so many times as long as expected is not remembered.
 UNUSUAL = 3.0
 #: A client's first delta is compared with so many others.
 _PEERS = 64
@@ -124,7 +125,7 @@ class LastDeltas:
         return last.facts.examples / self._examples
 
     def _turnout(self) -> float:
-        """Returns P."""
+        """Returns the share of the examples whose clients have answered in this round."""
         answered = (last for last in self._counting.values() if last.facts.round == self._number)
         return math.fsum(map(self._share, answered))
 
@@ -207,8 +208,8 @@ class LastDeltas:
         return shares or [(1.0, self._model)]
 
     def _freshness(self, last: LastDelta) -> float:
-        """Returns f_i. Running statistics describe the weights along the client's training, and are
-        wrong for a model that has gone further than this training went.
+        """Returns how far a client's running statistics still hold, from 0 to 1. They describe the
+        weights along its training, and are wrong for a model that has gone further than that.
         """
         way = self._round.start - last.base
         if not (gone := dot(way, way)):

@@ -47,25 +47,24 @@ SLOWNESS = 3
 MOST_MOMENTUM = 0.9
 #: The losses of so many rounds are compared. So a run forgets the losses of data that have changed.
 COMPARED_ROUNDS = 128
-#: D turns back if its cosine with the last round's way is below 0. But after the first rounds,
+#: A step turns back if its cosine with the last round's way is below 0. But after the first rounds,
 #: noise turns many steps while the model still has far to go, so only a sharp turn counts.
 EARLY_ROUNDS = 12
 SHARP_TURN = -0.5
-#: Each round of delay adds so much to the divisor of the step.
+#: Each round of delay adds so much to the divisor of the step. With 1, large clients that are slow
+#: count too little under a set quorum.
 DAMPING = 1.5
-#: A usual round is a mean over about so many.
-USUAL_ROUNDS = 4
 
 #: A thread has about seven temporary arrays of so many values. Longer ones are no faster.
 _BLOCK = 2**16
 _NUMBERS = "server/round/numbers"
-#: Samples of y', y and D.
+#: Samples of the model at the start of the last round and of this one, and of this round's step.
 _SAMPLES = "server/round/samples"
 #: The mean loss of each earlier round.
 _LOSSES = "server/round/losses"
-#: For each array of y, in the order of their names: whether it has no negative value.
+#: For each array, in the order of their names: whether it began the round without a negative value.
 _UNSIGNED = "server/round/unsigned"
-#: The prefix of D, in a run whose rounds can have several versions.
+#: The prefix of the round's step so far, in a run whose rounds can have several versions.
 _STEP = "server/d/"
 #: The sum of the losses of the buffer's examples, and the number of these examples.
 _NEW_LOSS = "buffer/loss"
@@ -75,15 +74,16 @@ _NEW_LOSS = "buffer/loss"
 class Numbers:
     """What the strategy knows of the newest version's round."""
 
-    #: The round's number, the version that is its y, and how many versions the last round had.
+    #: The round's number, the version with which it began, and how many versions the last round had.
     round: float = 0.0
     start: float = 0.0
     last_versions: float = 1.0
+    #: The factor of the momentum in the newest version.
     beta: float = 0.0
     #: How many rounds in a row were good for a momentum, before this round and with it.
     last_streak: float = 0.0
     streak: float = 0.0
-    #: 1 if v has a delta that must not act again.
+    #: 1 if the momentum contains a delta that must not act again, else 0.
     drops_momentum: float = 0.0
     #: The examples that have answered in this round and in a usual one, and the divisor of their
     #: sum. Only a run that remembers no deltas has these.
@@ -101,9 +101,9 @@ class Numbers:
 
 
 class Mean(NamedTuple):
-    """The round's mean delta, multiplied by w."""
+    """The round's mean delta, after the damping for late deltas."""
 
-    #: Returns a slice of a tensor. ``carried`` times the D of the newest version is added to it.
+    #: Returns a slice of a tensor. ``carried`` times the round's step so far is added to it.
     delta: Callable[[str, slice], Sum]
     sample: Sum
     allows_momentum: bool = True
@@ -121,7 +121,7 @@ class _Nesterov:
     has_step: bool
     rate: float = 1.0
     beta: float = 0.0
-    #: That of the newest version.
+    #: The factor of the momentum in the version before.
     last_beta: float = 0.0
     begins_round: bool = True
     carried: float = 0.0
@@ -166,11 +166,11 @@ class Round:
 
     numbers: Numbers
     trajectory: Trajectory
-    #: Samples of y', y, and of the D that the round has so far.
+    #: Samples of the model at the start of the last round and of this one, and of the step so far.
     last_start: Sum
     start: Sum
     step: Sum
-    #: Those of the earlier rounds.
+    #: The mean loss of each earlier round.
     losses: list[float]
     is_split: bool
     is_new: bool
@@ -221,7 +221,9 @@ class Round:
         if streak and mean.allows_momentum and not numbers.drops_momentum:
             beta = min(MOST_MOMENTUM, (streak - 1) / (streak + SLOWNESS))
         optimizer = _Nesterov(self.is_split, rate, beta, numbers.beta, self.is_new, mean.carried)
-        unsigned = _unsigned(model) if self.is_new else state[_UNSIGNED]
+        # Without a momentum, all arrays have the same step, so the model need not be scanned.
+        is_scanned = self.is_new and (self.is_split or beta or numbers.beta)
+        unsigned = _unsigned(model) if is_scanned else state[_UNSIGNED]
         plain = replace(optimizer, beta=0.0, last_beta=0.0)
         others = dict.fromkeys(compress(sorted(model), unsigned), plain)
         state = server_step(
@@ -249,7 +251,10 @@ def _falls(losses: Sequence[float]) -> bool:
 
 
 def damping(lags: Iterable[tuple[float, float]]) -> float:
-    """Returns w. lags: how many rounds each delta is late, with its weight."""
+    """Returns the factor that shortens a step of late deltas.
+
+    lags: how many rounds each delta is late, with its weight.
+    """
     lags = sorted(lags)
     rest = math.fsum(weight for _, weight in lags) / 2
     for lag, weight in lags:
@@ -268,7 +273,5 @@ def _unsigned(model: Tensors) -> Array:
 
 
 def _usual(usual: float, turnout: float) -> float:
-    """Returns a running mean in which each round counts by its size."""
-    if not usual:
-        return turnout
-    return usual + (turnout - usual) * turnout / (turnout + USUAL_ROUNDS * usual)
+    """Returns the mean of the usual number of examples and a round's, each weighted by itself."""
+    return (usual * usual + turnout * turnout) / (usual + turnout) if usual else turnout
