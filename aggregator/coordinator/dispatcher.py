@@ -184,7 +184,7 @@ class Dispatcher:
         self.durations.add(update, now - since, losers, now)
 
     def counted(self, update: ClientUpdate) -> None:
-        """Note an update that makes the other trainings of its turn useless. Close the turn later."""
+        """Note an update that counts, while its turn is open. Other attempts are now useless."""
         turn = self._turns.open.get(update.update_id)
         if turn and (turn.speculations or turn.retries or turn.failed_on or turn.attempts):
             self.finished.append(update.turn)

@@ -74,7 +74,7 @@ _NEW_LOSS = "buffer/loss"
 class Numbers:
     """What the strategy knows of the newest version's round."""
 
-    #: The round's number, the version with which it began, and how many versions the last round had.
+    #: The round's number, its first version, and how many versions the last round had.
     round: float = 0.0
     start: float = 0.0
     last_versions: float = 1.0
