@@ -175,11 +175,13 @@ def _present(run: Run, names: Iterable[str], now: float) -> dict[str, float]:
 
 
 def _due(run: Run, name: str, usual_s: float) -> float:
-    """Returns when a client's answer is expected. If it is overdue in the round in which it was
-    asked, it may come at any moment, because all clients may have been slower than last time.
-    """
-    due = _began_at(run, name) + _expected_s(run, name, usual_s)
-    return max(due, run.round.answered_at) if run.roster[name].began == run.version else due
+    """Returns when a client's answer is expected."""
+    began, expected_s = _began_at(run, name), _expected_s(run, name, usual_s)
+    spent_s = run.round.answered_at - began
+    if spent_s <= expected_s or run.roster[name].began < run.version:
+        return began + expected_s
+    # An overdue client needs as long again as it is late, unless the others were as late.
+    return run.round.answered_at + max(0.0, spent_s - max(expected_s, usual_s))
 
 
 def _expected_s(run: Run, name: str, usual_s: float) -> float:

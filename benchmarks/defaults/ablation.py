@@ -58,6 +58,11 @@ RULES = {
         "game: worst error over FedAvg's",
         partial(error, "game"),
     ),
+    "not after the loss has swung": (
+        (round_step, "_has_swung", lambda _: False),
+        "TD learning: worst error over FedAvg's",
+        partial(error, "TD learning"),
+    ),
     "not for arrays without a negative value": (
         (round_step, "_unsigned", lambda model: np.zeros(len(model), bool)),
         "counts: worst error over FedAvg's",

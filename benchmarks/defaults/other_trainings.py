@@ -2,7 +2,8 @@
 
     python benchmarks/defaults/other_trainings.py [FIRST_SEED [COUNT]]
 
-Each seed draws a task of each kind, and 3 to 8 equally fast clients. All of them report a loss.
+Each seed draws a task of each kind, and 3 to 8 clients. All of them report a loss. The clients are
+equally fast, or a third of them need 2.5 times as long.
 """
 
 import sys
@@ -90,6 +91,29 @@ class Game(Drawn):
         return np.linalg.norm(weights["both"])
 
 
+class TemporalDifference(Drawn):
+    """Learns the values of twelve states in a ring. The model circles, although its loss falls."""
+
+    def draw(self, rng):
+        self.rate = rng.choice([0.3, 0.5, 0.9])
+        moves = 0.9 * np.roll(np.eye(12), 1, 1) + 0.1 * np.eye(12)
+        self.matrix = np.eye(12) - 0.95 * moves
+        self.rows = rng.normal(size=12) + 0.3 * rng.normal(size=(self.size, 12))
+        self.first = {"values": np.full(12, -0.01)}
+
+    def trained(self, weights, rewards, rng):
+        values = weights["values"]
+        for _ in range(2):
+            errors = rewards - self.matrix @ values
+            values = values + self.rate * errors
+        return {"values": values}, np.mean(errors**2)
+
+    def error(self, weights):
+        """Returns the relative error plus 0.02, so that two tiny errors count as equal."""
+        truth = np.linalg.solve(self.matrix, self.rows.mean(0))
+        return np.linalg.norm(weights["values"] - truth) / np.linalg.norm(truth) + 0.02
+
+
 class KMeans(Drawn):
     """A training is one step of Lloyd's algorithm."""
 
@@ -151,32 +175,43 @@ class Variances(Regression):
 
 
 KINDS = {"GAN": Gan, "game": Game, "k-means": KMeans, "counts": Counts, "variances": Variances}
+KINDS["TD learning"] = TemporalDifference
+#: The kinds that late deltas can spoil.
+CIRCLING = ("GAN", "game", "TD learning")
 
 
-def ratio(kind: type[Drawn], seed: int) -> float:
-    """Returns the default's mean error in the last half of a run, as a multiple of FedAvg's. It is
-    inf if any version is useless.
+def ratio(kind: type[Drawn], seed: int, slowness: float = 1.0, **keys) -> float:
+    """Returns the default's mean error in the last half of a run, as a multiple of that of FedAvg
+    in the same time. It is inf if any version is useless.
     """
     task = kind(1, fl.Experiment().partition, seed)
-    weights, rng, theirs = task.weights(), np.random.default_rng(seed), []
-    for _ in range(ROUNDS):
-        sent = [task.train(weights, client, rng, None)[0] for client in range(task.size)]
-        weights = {name: np.mean([one[name] for one in sent], 0) for name in weights}
-        theirs.append(task.error(weights))
-    keys = {"clients": task.size, "seed": seed, "versions": ROUNDS, "keep_versions": ROUNDS}
+    seconds = [slowness if client < task.size // 3 else 1.0 for client in range(task.size)]
+    keys["devices"] = {"client_delays_s": [[one, 0.0] for one in seconds]}
+    keys |= {"clients": task.size, "seed": seed, "versions": ROUNDS, "keep_versions": ROUNDS}
     keys |= {"clock": "virtual", "every_updates": 0, "slots": 1, "progress": False}
     with TemporaryDirectory() as folder:
         run = fl.run(task=kind, out=Path(folder, "run"), **keys)
         versions = (run.weights(version + 1).items() for version in range(ROUNDS))
         ours = [task.error({key.split("/")[1]: a for key, a in arrays}) for arrays in versions]
-    half = ROUNDS // 2
-    return np.mean(ours[half:]) / np.mean(theirs[half:]) if np.isfinite(ours).all() else np.inf
+        rounds = round(run.summary["virtual_s"] / slowness)
+    weights, rng, theirs = task.weights(), np.random.default_rng(seed), []
+    for _ in range(rounds):
+        sent = [task.train(weights, client, rng, None)[0] for client in range(task.size)]
+        weights = {name: np.mean([one[name] for one in sent], 0) for name in weights}
+        theirs.append(task.error(weights))
+    if not np.isfinite(ours).all():
+        return np.inf
+    return np.mean(ours[ROUNDS // 2 :]) / np.mean(theirs[rounds // 2 :])
 
 
 def main(first: int = 8000, count: int = 20) -> None:
     print("| training | median | worst |")
-    for title, kind in KINDS.items():
-        ratios = [ratio(kind, seed) for seed in range(first, first + count)]
+    rows = {title: (kind, {}) for title, kind in KINDS.items()}
+    for title in CIRCLING:
+        rows[f"{title}, slow clients"] = KINDS[title], {"slowness": 2.5}
+        rows[f"{title}, slow clients, `quorum = 2`"] = KINDS[title], {"slowness": 2.5, "quorum": 2}
+    for title, (kind, keys) in rows.items():
+        ratios = [ratio(kind, seed, **keys) for seed in range(first, first + count)]
         print(f"| {title} | {np.quantile(ratios, 0.5, method='lower'):.2f} | {max(ratios):.2f} |")
 
 

@@ -13,3 +13,11 @@ pytestmark = pytest.mark.slow
 def test_the_default_keeps_up_with_fedavg(script, kind, most, seed):
     trainings = script("other_trainings")
     assert trainings.ratio(trainings.KINDS[kind], seed) < most
+
+
+@pytest.mark.parametrize("seed", [1, 2])
+@pytest.mark.parametrize("slowness", [1.0, 2.5])
+@pytest.mark.parametrize("kind", ["game", "TD learning"])
+def test_a_model_that_circles_keeps_up_also_with_slow_clients(script, kind, slowness, seed):
+    trainings = script("other_trainings")
+    assert trainings.ratio(trainings.KINDS[kind], seed, slowness) < 2

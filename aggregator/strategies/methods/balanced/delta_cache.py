@@ -4,8 +4,12 @@
 
 p_i is the client's share of the examples, and P is that of the clients that have answered in this
 round. a_i is the part of the delta that is still ahead of the model. If the model stands still, all
-a_i are 1, so the model ends where FedAvg ends, however slow a client is. The step is damped as in
-``round_step``, but never below the part of the mean that the model has not gone yet.
+a_i are 1, so the model ends where FedAvg ends, however slow a client is.
+
+While the loss falls, the step is damped as in ``round_step``. Any other training may circle around
+its answer, as a game does. FedAvg's own step then lags by half a round, and deltas that are A
+rounds old lag by A more. So the step is divided by 1 + 2 A. It is never damped below the part of
+the mean that the model has not gone yet.
 
 A delta stays until its client answers again, leaves the run, or is ``ABSENT`` times as late as it
 was last time. A delta that is ``UNUSUAL`` times as long as expected counts in one version and is
@@ -25,6 +29,7 @@ import math
 from collections.abc import Collection, Iterable
 from dataclasses import replace
 from itertools import islice
+from operator import mul
 
 import numpy as np
 
@@ -142,7 +147,11 @@ class LastDeltas:
         parts = [self._share(last) * part_ahead(last.sample, start - last.base) for last in deltas]
         divisor = max(math.fsum(parts), self._turnout(), FULL_ROUND)
         factors = [part / divisor for part in parts]
-        weight = damping((last.facts.lag, last.facts.examples) for last in self._counting.values())
+        if self._round.is_descent:
+            weight = damping((one.facts.lag, one.facts.examples) for one in self._counting.values())
+        else:
+            ages = (self._number - last.facts.round + last.facts.lag for last in deltas)
+            weight = 1 / (1 + 2 * math.fsum(map(mul, factors, ages, strict=True)))
         if weight < 1:
             weight = max(weight, self._not_gone(deltas, factors))
         return [weight * factor for factor in factors]

@@ -10,10 +10,11 @@ If all clients answer, the mean is FedAvg's step. If most deltas arrive L rounds
 would swing, so w = 1 / (1 + 1.5 L).
 
 A momentum helps a descent on one loss, and harms much else that FedAvg can train. So beta is 0
-unless the clients' training loss falls and D does not turn back. Then it rises slowly, so that the
-momentum can overshoot by little more than the model is already ahead of FedAvg. An array without a
-negative value never gets a momentum, because it may hold counts, variances or probabilities. Nor
-does a model with running statistics: they would lag behind it, which no training loss shows.
+unless the clients' training loss falls, has not swung, and D does not turn back. Then it rises
+slowly, so that the momentum can overshoot by little more than the model is already ahead of FedAvg.
+An array without a negative value never gets a momentum, because it may hold counts, variances or
+probabilities. Nor does a model with running statistics: they would lag behind it, which no training
+loss shows.
 
 A quorum or a deadline that the experiment sets can make a version before all clients had their
 time. It is the model with which the round would end if no further update came. The round then goes
@@ -51,8 +52,9 @@ COMPARED_ROUNDS = 128
 #: noise turns many steps while the model still has far to go, so only a sharp turn counts.
 EARLY_ROUNDS = 12
 SHARP_TURN = -0.5
-#: Each round of delay adds so much to the divisor of the step. With 1, large clients that are slow
-#: count too little under a set quorum.
+#: L is this quantile of the deltas' lags, and each round of it adds so much to the step's divisor.
+#: With the median, short runs with a small quorum swing.
+LAG_QUANTILE = 0.4
 DAMPING = 1.5
 
 #: A thread has about seven temporary arrays of so many values. Longer ones are no faster.
@@ -201,6 +203,13 @@ class Round:
         is_new = numbers.start == version
         return cls(numbers, trajectory, last_start, start, step, losses, is_split, is_new)
 
+    @property
+    def is_descent(self) -> bool:
+        """Whether the clients report a loss, and it behaves like that of a descent so far."""
+        losses = self.losses + self.numbers.mean_loss
+        has_fallen = not self.losses or _falls(losses)
+        return bool(self.numbers.with_loss) and has_fallen and not _has_swung(losses)
+
     def base_of(self, staleness: float) -> Sum:
         """Returns the sample of the version from which an update has begun."""
         return self.trajectory.point_at(staleness)
@@ -213,8 +222,7 @@ class Round:
     def following(self, state: State, mean: Mean, rate: float, numbers: Numbers) -> State:
         """Returns the state of the next version. numbers: those of the round with this buffer."""
         step = rate * mean.sample + mean.carried * self.step
-        losses = self.losses + numbers.mean_loss
-        is_good = numbers.with_loss and _falls(losses) and not self._turns_back(step)
+        is_good = self.losses and self.is_descent and not self._turns_back(step)
         model = model_of(state)
         streak = numbers.last_streak + 1 if is_good and not _has_statistics(model) else 0.0
         beta = 0.0
@@ -250,13 +258,24 @@ def _falls(losses: Sequence[float]) -> bool:
     return len(sums) > length and all(sums[-1] < earlier for earlier in sums[:-length])
 
 
+def _has_swung(losses: Sequence[float]) -> bool:
+    """Returns whether the loss has once risen three times in a row, each time by more than its
+    noise. The loss of a model that circles does so, because a momentum widens the circles.
+    """
+    changes = np.diff(losses)
+    if len(changes) < 3:
+        return False
+    rises = changes > np.median(np.abs(np.diff(changes)))
+    return bool((rises[:-2] & rises[1:-1] & rises[2:]).any())
+
+
 def damping(lags: Iterable[tuple[float, float]]) -> float:
     """Returns the factor that shortens a step of late deltas.
 
     lags: how many rounds each delta is late, with its weight.
     """
     lags = sorted(lags)
-    rest = math.fsum(weight for _, weight in lags) / 2
+    rest = LAG_QUANTILE * math.fsum(weight for _, weight in lags)
     for lag, weight in lags:
         if (rest := rest - weight) <= 0:
             return 1 / (1 + DAMPING * lag)
