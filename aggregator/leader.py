@@ -46,6 +46,7 @@ from fluffle.aggregator.disk_space import space_for_updates
 from fluffle.aggregator.ledger.facts.totals import Traffic
 from fluffle.aggregator.ledger.writer import Ledger
 from fluffle.aggregator.message_intake import Intake, UnusableMessage, with_own_id
+from fluffle.aggregator.namesakes import Namesakes
 from fluffle.aggregator.observers.base import Observer
 from fluffle.aggregator.observers.live_status import StatusObserver
 from fluffle.aggregator.observers.progress_log import ProgressLog
@@ -134,8 +135,10 @@ class Leader:
         )
         self._releases = OtherReleases(coordinator.run)
         self._replies = RejectionReplies(port, coordinator.run)
+        self._namesakes = Namesakes()
         self._intake = Intake(port, participants.senders, resumes=ledger.durable)
         self._states = StateService(coordinator, ledger, port, run.shared_state)
+        self._declarations = port.declarations()
         #: How many updates may wait for the ledger.
         self._hold_at_most = 0
         #: The open request to the helper, and the time when the leader repeats this request.
@@ -180,6 +183,9 @@ class Leader:
         now = self._clock()
         if self._asked is not None:
             return self._await_masks(self._asked, timeout_s)
+        if (declarations := self._port.declarations()) != self._declarations:
+            self._declarations = declarations
+            self._execute(self.coordinator.on_broker_repaired(), None)
         if now >= self.call_at:
             self._participants.check_connection()
             self._execute(self.coordinator.on_timer(now), None)
@@ -285,6 +291,7 @@ class Leader:
             self._execute(self.coordinator.on_pass(message, self._clock(), was_lost), delivery)
             return
         if isinstance(message, ClientUpdate):
+            self._refuse_namesakes(message, delivery)
             self._fetched_bytes = message.received_bytes
             delivery, message = self._states.take_from(delivery, message)
             envelope = delivery.envelope
@@ -312,6 +319,18 @@ class Leader:
         if self._traces is not None:
             self._traces.trace_handling(message, envelope.headers, since_ns, effects)
         self._execute(effects, delivery)
+
+    def _refuse_namesakes(self, update: ClientUpdate, delivery: Delivery) -> None:
+        site = update.client
+        is_current = update.run == self.coordinator.run and not delivery.delivery_count
+        if not (is_current and site in self._experiment.residents):
+            return
+        for other in self._namesakes.exposed_by(site, update.base_version, delivery.envelope):
+            self._replies.send(other, "name_in_use")
+            _log.warning(
+                f"two programs take part under the same name, {site}. The later one is refused",
+                extra={"kind": f"name of {site}"},
+            )
 
     def _on_event(self, envelope: Envelope) -> None:
         try:

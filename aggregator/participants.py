@@ -100,6 +100,7 @@ class Participants(Observer):
     def tick(self) -> None:
         """See ``Observer``."""
         self.presence.flush()
+        self.presence.health.log_news(rests=self._coordinator.rest.since is not None)
         self._machines.flush_news()
 
     def after(self, effect: Effect) -> None:
@@ -160,6 +161,7 @@ class Participants(Observer):
             return
         is_for_this_leader = message.run == self._coordinator.run
         self.presence.saw(site)
+        self.presence.health.saw(site)
         if is_for_this_leader:
             self._log_lost_versions(site, envelope)
         is_last = is_for_this_leader and NO_EVALUATIONS in envelope.headers
@@ -211,6 +213,8 @@ class Participants(Observer):
         self.presence.hear(event, device, TransferProgress.of(envelope.headers))
         if event.worker in self._experiment.residents:
             self._log_lost_versions(event.worker, envelope)
+            if self.senders.may_speak_for(event.worker, envelope.user_id):
+                self.presence.health.hear(event)
         effects = self._pass_to_coordinator(event, envelope)
         if self._is_from_pooled_worker(event, envelope.user_id):
             if event.kind == "left":

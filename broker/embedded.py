@@ -296,6 +296,10 @@ class EmbeddedAggregatorPort:
         """Returns True, because no network can fail."""
         return True
 
+    def declarations(self) -> int:
+        """Returns 0, because this broker loses nothing."""
+        return 0
+
     def ask_helper(self, envelope: Envelope, expires_s: float | None = None) -> None:
         """Send a request to the helper."""
         self._broker.check_size(envelope)

@@ -293,6 +293,9 @@ class AggregatorPort(Protocol):
         silent network only after two heartbeats.
         """
 
+    def declarations(self) -> int:
+        """Returns a number that grows whenever the broker may have lost its messages."""
+
     def ask_helper(self, envelope: Envelope, expires_s: float | None = None) -> None:
         """Send a request to the helper of secure aggregation; returns when the broker has
         confirmed it. The helper gives the same answer to a repeated request.

@@ -160,6 +160,7 @@ tests:
       - {series: 'fluffle_run_info{instance="a:1", federation="lab", run_id="r"}', values: 1x30}
       - {series: 'fluffle_site_last_seen_timestamp_seconds{instance="a:1", site="gone"}', values: 0x30}
       - {series: 'fluffle_site_last_seen_timestamp_seconds{instance="a:1", site="here"}', values: 0+3600x30}
+      - {series: 'fluffle_run_rests{instance="a:1"}', values: 1x30}
     alert_rule_test:
       - {eval_time: 23h, alertname: FluffleSiteIsSilent}
       - eval_time: 25h
@@ -169,6 +170,27 @@ tests:
             exp_annotations:
               summary: site gone of lab has sent nothing for a day
               runbook: docs/monitoring.md#a-site-is-silent
+
+  - name: one site cannot read its file, one has new bad rows, and one has only old ones
+    interval: 1m
+    input_series:
+      - {series: 'fluffle_run_info{instance="a:1", federation="lab", run_id="r"}', values: 1x40}
+      - {series: 'fluffle_site_unreadable{instance="a:1", site="file"}', values: 1x40}
+      - {series: 'fluffle_site_bad_rows{instance="a:1", site="new"}', values: 0x5 3x35}
+      - {series: 'fluffle_site_bad_rows{instance="a:1", site="old"}', values: 3x40}
+    alert_rule_test:
+      - {eval_time: 10m, alertname: FluffleSiteCannotRead}
+      - eval_time: 30m
+        alertname: FluffleSiteCannotRead
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: 'a:1', federation: lab, run_id: r, site: file}
+            exp_annotations:
+              summary: site file of lab cannot read new rows
+              runbook: docs/monitoring.md#a-site-cannot-read-its-rows
+          - exp_labels: {severity: warning, instance: 'a:1', federation: lab, run_id: r, site: new}
+            exp_annotations:
+              summary: site new of lab cannot read new rows
+              runbook: docs/monitoring.md#a-site-cannot-read-its-rows
 
   - name: one disk has room for hours, the other for weeks
     interval: 1m

@@ -89,13 +89,22 @@ groups:
       - alert: FluffleSiteIsSilent
         expr: >-
           (time() - fluffle_site_last_seen_timestamp_seconds > 86400
-          unless on (instance) fluffle_run_finished == 1
-          unless on (instance) fluffle_run_rests == 1)
+          unless on (instance) fluffle_run_finished == 1)
           * on (instance) group_left (run_id, federation) fluffle_run_info
         labels: {severity: info}
         annotations:
           summary: "site {{ $labels.site }} of {{ $labels.federation }} has sent nothing for a day"
           runbook: docs/monitoring.md#a-site-is-silent
+
+      - alert: FluffleSiteCannotRead
+        expr: >-
+          (fluffle_site_unreadable == 1 or delta(fluffle_site_bad_rows[6h]) > 0)
+          * on (instance) group_left (run_id, federation) fluffle_run_info
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "site {{ $labels.site }} of {{ $labels.federation }} cannot read new rows"
+          runbook: docs/monitoring.md#a-site-cannot-read-its-rows
 
       - alert: FluffleSiteNeverJoined
         expr: >-

@@ -362,7 +362,8 @@ class Event(Message):
     #: left, with a ``reason``: it stands by, and may join again.
     #: evaluating: an evaluator begins to measure ``version``. With a ``reason``: it has failed to.
     #: new_data: a site has read the rows of ``data_edition``, and has not trained on them yet.
-    kind: Literal["joined", "training", "left", "unable", "evaluating", "new_data"]
+    #: heartbeat: a site of an endless run is there, and will say so again within ten seconds.
+    kind: Literal["joined", "training", "left", "unable", "evaluating", "new_data", "heartbeat"]
     worker: Name
     client: Name | None = None
     slots: Slots | None = None
@@ -370,6 +371,10 @@ class Event(Message):
     reason: Text | None = None
     version: Count | None = None
     data_edition: Count | None = None
+    #: With a heartbeat: how many rows the site leaves out because it cannot read a cell, and
+    #: whether it keeps its earlier rows because it cannot read the new ones at all.
+    bad_rows: Count | None = None
+    is_unreadable: bool | None = None
 
 
 class Rejection(Message):

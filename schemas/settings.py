@@ -173,7 +173,8 @@ class AdmissionTable(Table):
         10_000_000, ge=1, le=2**40
     )
     #: The largest number of training examples of an update, as a multiple of the median of the
-    #: updates in the last 20 versions. 0: no limit.
+    #: updates in the last 20 versions. 0: no limit. In an endless run, it does not hold for a site
+    #: that has announced new rows.
     examples_factor: Annotated[NonNegative, MayChange()] = 1000.0
     #: The largest norm of an update, as a multiple of the usual norm of comparable updates
     #: (docs/security.md). Larger updates are rejected with the reason ``too_long``. An update below

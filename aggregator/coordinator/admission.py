@@ -148,6 +148,7 @@ class UpdateAdmission:
         self._measures = experiment.admission.norm_factor > 0
         # [privacy] clips long updates. A rejection would depend on the data, which epsilon forbids.
         self._rejects_long = self._measures and experiment.privacy is None
+        self._is_endless = experiment.experiment.is_endless
         self._any_extras = any_extras
         self._widens = experiment.participation.lora_ranks is not None
         self._takes_submodels = takes_submodels or self._widens
@@ -263,7 +264,8 @@ class UpdateAdmission:
             return "other_columns"
         if update.examples < 1:
             return "no_examples"
-        if update.examples > self.outliers.most_examples():
+        has_new_rows = self._is_endless and self.changes.has_announced(update)
+        if update.examples > self.outliers.most_examples(has_new_rows):
             return "too_many_examples"
         if staleness < 0:
             return "unknown_version"

@@ -65,6 +65,7 @@ from fluffle.aggregator.coordinator.partial_checkpoints import (
     save_if_due,
     save_if_enough,
 )
+from fluffle.aggregator.coordinator.publishing import publish
 from fluffle.aggregator.coordinator.state import Phase, Run
 from fluffle.aggregator.coordinator.version_decision import Wait
 from fluffle.aggregator.coordinator.workers import pays_to_prefetch
@@ -298,6 +299,13 @@ class Coordinator:
         self.roster.move(site, "give up")
         effects = failures.handle_refusal(self._run, site, reason, told or self.run, now)
         return self._advance_after(effects, now)
+
+    def on_broker_repaired(self) -> list[Effect]:
+        """Handle a broker that may have lost the model. A run that rests misses no deadline, so
+        nothing else would publish it again.
+        """
+        rests = self.phase == "running" and self.rest.since is not None
+        return [publish(self._run)] if rests else []
 
     def on_masks(self, masks: Masks, now: float) -> list[Effect]:
         """Handle the helper's answer to ``Unmask``."""

@@ -8,6 +8,7 @@ learnt from other rows, or were measured on others. So the search for the best v
 from collections.abc import Iterator, Sequence
 
 from fluffle.aggregator.coordinator.effects import RecordNewData, ResumeState, UpdateRecord
+from fluffle.schemas import ClientUpdate
 
 #: The source of all evaluators. Unlike a site's editions, theirs do not begin with 0.
 OF_EVALUATOR = "rows:evaluator"
@@ -34,6 +35,10 @@ class DataChanges:
         """
         has_other_size = self._examples.get(update.client, update.examples) != update.examples
         return has_other_size or self._is_new(update.client, update.data_edition)
+
+    def has_announced(self, update: ClientUpdate) -> bool:
+        """Returns whether the update's site is known to have changed its data during the run."""
+        return update.client in self.sites or self._is_new(update.client, update.data_edition)
 
     def count(self, update: UpdateRecord, version: int) -> Iterator[RecordNewData]:
         """Note a site's update that counts in this version."""

@@ -102,11 +102,14 @@ class OutlierDetector:
             self._firsts.setdefault(update.client, update)
             self._first_lengths.clear()
 
-    def most_examples(self) -> float:
-        """Returns the largest number of training examples that an update may report."""
+    def most_examples(self, has_new_rows: bool = False) -> float:
+        """Returns the largest number of training examples that an update may report.
+
+        has_new_rows: whether the earlier updates say nothing about its client's size.
+        """
         most = float(self._table.max_examples)
         factor = self._table.examples_factor
-        if factor and self._has_enough(_EXAMPLES):
+        if factor and not has_new_rows and self._has_enough(_EXAMPLES):
             return min(most, factor * self._median(_EXAMPLES))
         return most
 

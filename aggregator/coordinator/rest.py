@@ -1,8 +1,9 @@
 """Decides when an endless run rests, and when it goes on.
 
-The run has learnt the present data when the sites' training loss no longer falls, although each
-site that is there has trained ``PATIENCE`` more times. The run then publishes its newest version,
-keeps the answers in the buffer, and makes no further version. So the sites are idle.
+The run has learnt the present data when the training loss of the sites that are there no longer
+falls, although each has trained ``PATIENCE`` more times. If they report no loss, it has learnt them
+when the model no longer moves in one direction. The run then publishes its newest version, keeps
+the answers in the buffer, and makes no further version. So the sites are idle.
 
 It goes on when a site has new data, or is new itself. A client that names no edition of its data
 cannot say so while it is idle. With such a client, a rest lasts only ``LOOK_S``.
@@ -10,14 +11,19 @@ cannot say so while it is idle. With such a client, a rest lasts only ``LOOK_S``
 
 from math import fsum, inf
 
+import numpy as np
+
 from fluffle.aggregator.coordinator.effects import UpdateRecord
 from fluffle.aggregator.coordinator.roster import Roster
 from fluffle.aggregator.coordinator.timers import Timers
+from fluffle.aggregator.strategies.arithmetic.summation import Sum
+from fluffle.aggregator.strategies.arithmetic.trajectory import sample
+from fluffle.schemas import Tensors
 
 PATIENCE = 5
 #: The same if no site reports its loss.
 PATIENCE_WITHOUT_LOSS = 30
-#: The loss falls if it is this part below its lowest value.
+#: The loss falls, or the model moves, if it changes by this part of itself.
 LEAST_GAIN = 0.001
 LOOK_S = 900.0
 
@@ -37,7 +43,11 @@ class Rest:
         self._in_vain: dict[str, int] = {}
         #: Each site's loss times its examples, since the last change.
         self._losses: dict[str, float] = {}
+        #: The lowest sum of these losses, and the sites whose sum it is.
         self._lowest = inf
+        self._summed: set[str] = set()
+        #: Samples of the model at the last progress and now, and the length of its way between.
+        self._way: tuple[Sum, Sum, float] | None = None
 
     @property
     def until(self) -> float:
@@ -56,6 +66,8 @@ class Rest:
             self._timers.restart_deadline(now)
         self.since = None
         self._losses.clear()
+        self._summed.clear()
+        self._way = None
         self._in_vain = dict.fromkeys(self._in_vain, 0)
 
     def count(self, update: UpdateRecord, has_new_data: bool, now: float) -> None:
@@ -68,8 +80,6 @@ class Rest:
         self._tells[site] = update.data_edition is not None
         self._in_vain.setdefault(site, 0)
         if (loss := update.metrics.get("loss")) is not None:
-            if site not in self._losses:
-                self._lowest = inf  # the sum gets a further term
             self._losses[site] = loss * update.examples
 
     def note_training(self, site: str) -> None:
@@ -77,13 +87,31 @@ class Rest:
         if site in self._in_vain:
             self._in_vain[site] += 1
 
-    def begin_if_learnt(self, now: float) -> None:
+    def begin_if_learnt(self, model: Tensors, now: float) -> None:
         """Decide about the version that is published now."""
-        total = fsum(self._losses.values())
-        if self._losses and total + LEAST_GAIN * abs(total) < self._lowest:
-            self._lowest = total
-            self._in_vain = dict.fromkeys(self._in_vain, 0)
+        if not self._is_allowed:
+            return
         present = self._roster.among_any("asked", "working", "paused")
+        losses = {site: loss for site, loss in self._losses.items() if site in present}
         fewest = min((times for site, times in self._in_vain.items() if site in present), default=0)
-        if fewest >= (PATIENCE if self._losses else PATIENCE_WITHOUT_LOSS):
+        is_over = fewest >= (PATIENCE if losses else PATIENCE_WITHOUT_LOSS)
+        if self._has_fallen(losses) if losses else self._has_moved(model, is_over):
+            self._in_vain = dict.fromkeys(self._in_vain, 0)
+        elif is_over:
             self.since = now
+
+    def _has_fallen(self, losses: dict[str, float]) -> bool:
+        total = fsum(losses.values())
+        if losses.keys() == self._summed and total + LEAST_GAIN * abs(total) >= self._lowest:
+            return False
+        self._lowest, self._summed = total, {*losses}
+        return True
+
+    def _has_moved(self, model: Tensors, is_over: bool) -> bool:
+        """Follow the model. is_over: whether to judge its way, on which noise gets nowhere."""
+        point = sample(model, model)
+        start, last, length = self._way or (point, point, 0.0)
+        length += float(np.linalg.norm(point - last))
+        self._way = (point, point, 0.0) if is_over else (start, point, length)
+        least = max(length / 2, LEAST_GAIN * float(np.linalg.norm(point)))
+        return is_over and float(np.linalg.norm(point - start)) > least

@@ -90,7 +90,7 @@ def make(run: Run, closed_by: str, now: float) -> Iterator[Effect]:
 
 def _start_round(run: Run, now: float) -> Publish:
     run.liveness.start_version(run.version, now)
-    run.rest.begin_if_learnt(now)
+    run.rest.begin_if_learnt(run.buffer.model, now)
     # Without a memory, fast clients would fill one small quorum after the other.
     if run.experiment.aggregation.quorum is None or run.buffer.remembers or not run.turns.open:
         run.turns.between_rounds.clear()

@@ -10,6 +10,7 @@ from collections.abc import Callable, Container, Mapping
 from itertools import islice
 
 from fluffle.aggregator.ledger.facts.failed_evaluations import FailedEvaluations
+from fluffle.aggregator.observers.site_health import SiteHealth
 from fluffle.aggregator.observers.slow_links import SlowLinks
 from fluffle.schemas import Event
 from fluffle.schemas.codec import one_line
@@ -66,6 +67,7 @@ class Presence:
         #: For each present worker that has named it: the device on which it trains.
         self.trained_on: dict[str, str] = {}
         self._transfers: dict[str, tuple[TransferProgress, float]] = {}
+        self.health = SiteHealth(clock)
         self.slow_links = SlowLinks(MAX_REMEMBERED)
         self._since = clock()
         #: The number of workers that receive turns, according to the broker; None if unknown.
@@ -93,7 +95,11 @@ class Presence:
         now = self._clock()
         # Displays call this from other threads.
         heard = self._heard.copy()
-        found = {n: slots for n, slots in self._slots.copy().items() if not self._is_silent(n, now)}
+        found = {
+            name: slots
+            for name, slots in self._slots.copy().items()
+            if not (self._is_silent(name, now) or self.health.is_silent(name, now))
+        }
         # A killed worker says nothing, but the broker counts it no longer.
         pooled = sorted((n for n in found if n not in self._sites), key=lambda n: -heard.get(n, 0))
         for name in () if self.takers is None else pooled[self.takers :]:

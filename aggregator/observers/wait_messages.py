@@ -65,7 +65,9 @@ class WaitLog(Observer):
         text = self._describe_wait() if self._clock() - self._since >= _SHOWN_S else ""
         if not text and (absent := [s for s in self._absent if self._state(s) in _ABSENT]):
             text = f"The run goes on without {self._listed(absent)}."
-        return f"{text} {self._hangs(self._coordinator.roster.among('quarantined'))}".strip()
+        hangs = self._hangs(self._coordinator.roster.among("quarantined"))
+        health = self._presence.health.sentences(self._is_resting())
+        return " ".join(filter(None, (health, text, hangs)))
 
     def tick(self) -> None:
         """Log a long wait, and pooled clients that hang."""

@@ -117,6 +117,9 @@ class RabbitMQAggregatorPort(Port):
     def hears(self) -> bool:
         return self._lock.probes_arrive()
 
+    def declarations(self) -> int:
+        return self._declarations.count
+
     def assign(self, envelopes: Sequence[Envelope], expires_s: float) -> None:
         """Returns before the broker has confirmed the turns, because waiting would take two thirds
         of a busy leader's time. The confirm is not necessary: if a leader dies, the next one issues

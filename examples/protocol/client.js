@@ -22,7 +22,7 @@ function update({ run, version, plan: { sends }, tensors, data }) {
   return Buffer.from(encode({ run, base_version: version, examples: y.length, sends, tensors, data }));
 }
 
-const order = ({ run, version }) => [run.run_started, run.epoch, version];
+const order = ({ run, version, attempt }) => [run.run_started, run.epoch, version, attempt];
 const age = (one, other) => order(one).map((n, i) => n - order(other)[i]).find(Boolean) ?? 0;
 
 amqp.connect(url.href).then(async (connection) => {

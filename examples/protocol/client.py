@@ -1,6 +1,7 @@
 """Fits y = x·w + b to rows x…,y, with only pika 1.5, msgpack and NumPy (docs/protocol.md)."""
 
 import sys
+from operator import itemgetter
 from queue import Queue
 from uuid import uuid4
 
@@ -10,6 +11,7 @@ import pika
 
 broker, rows = pika.URLParameters(sys.argv[1]), np.loadtxt(sys.argv[2], delimiter=",", ndmin=2)
 prefix, name, inbox = [*sys.argv, "fluffle"][3], broker.credentials.username, Queue()
+asked_for = itemgetter("version", "attempt")  # a further attempt: an update may have been lost
 x, y = np.c_[rows[:, :-1], np.ones(len(rows))], rows[:, -1]
 
 
@@ -46,7 +48,7 @@ with pika.Connection(broker, on_close_callback=lambda *_: inbox.put(None)) as co
             print(f"{message['reason']}: {message['detail']}", flush=True)
             if not message["harmless"]:
                 sys.exit(1)
-        elif (order := (run["run_started"], run["epoch"], message["version"])) >= newest:
+        elif (order := (run["run_started"], run["epoch"], *asked_for(message))) >= newest:
             newest, model = order, message
         if model.get("final") and answered[:1] == newest[:1]:
             break

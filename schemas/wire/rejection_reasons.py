@@ -15,6 +15,10 @@ REASONS: Mapping[str, str] = {
     ),
     "no_identity": "the broker does not name the sender, but participation.identity requires this",
     "not_allowed": "the client is not in participation.residents",
+    "name_in_use": (
+        "another program already takes part under the same name, and only one of them can count. "
+        "Give each program its own name, and list it in participation.residents"
+    ),
     "wrong_kind": "the update contains weights instead of deltas, or deltas instead of weights",
     "no_model": "the weights of version 0 do not form a model that can be trained",
     "no_examples": "the client trained on no examples",

@@ -19,9 +19,10 @@ from fluffle.aggregator.ledger.rollback import kept_versions
 from fluffle.aggregator.ledger.summary import summarise
 from fluffle.aggregator.ledger.view import read_run_facts
 from fluffle.aggregator.verify import verify
+from fluffle.broker import Envelope
 from fluffle.commands.status import folder_status
 from fluffle.runner.current_model import update_current
-from fluffle.schemas import Experiment
+from fluffle.schemas import Event, Experiment
 from tests.aggregator.growing_sites import SLOPES, WEIGHTS, GrowingSites
 
 DAY_S = 86_400.0
@@ -108,6 +109,73 @@ def test_one_site_cannot_keep_the_run_awake(tmp_path: Path, trouble: str) -> Non
         run.round()
         run.wait(30)
     assert run.rests
+
+
+def test_the_old_loss_of_a_dead_site_does_not_end_the_learning(tmp_path: Path) -> None:
+    run = GrowingSites(tmp_path, 3, noise=0.3)
+    run.shops["shop-0"].fault = lambda fields: fields.update(metrics={"loss": 1e6})
+    run.learn(1)
+    del run.shops["shop-0"]
+    for shop in run.shops.values():
+        shop.fault = lambda fields: fields.update(delta=0.1 * fields["delta"])
+    for _ in range(150):
+        run.round()
+        run.wait(30)
+    assert run.rests
+    assert run.excess() < 1.2
+
+
+@pytest.mark.parametrize("noise", [0.0, 0.002])
+def test_without_a_loss_the_run_rests_when_the_model_gets_no_further(
+    tmp_path: Path, noise: float
+) -> None:
+    rng = np.random.default_rng(0)
+
+    def fault(fields: dict[str, Any]) -> None:
+        fields["metrics"] = {"mse": fields["metrics"]["loss"]}
+        fields["delta"] = 0.05 * fields["delta"] + rng.normal(0, noise, len(SLOPES))
+
+    run = GrowingSites(tmp_path, 2, noise=0.3)
+    for shop in run.shops.values():
+        shop.fault = fault
+    run.learn(600)
+    assert run.rests
+    assert run.excess() < 1.2
+
+
+@pytest.mark.parametrize("is_announced", [True, False])
+def test_a_table_may_grow_a_thousandfold_if_its_site_says_so(
+    tmp_path: Path, is_announced: bool
+) -> None:
+    run = GrowingSites(tmp_path, 2, tells=is_announced)
+    run.learn()
+    run.append("shop-0", 300_000, 1.1 * SLOPES)
+    run.wait(LOOK_S)
+    run.learn(20)
+    examples = max(update.examples for update in run.coordinator.buffer.closed)
+    assert examples == (300_200 if is_announced else 200)
+
+
+def test_the_status_names_sites_that_are_silent_or_cannot_read(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    def beat(name: str, **health: Any) -> None:
+        event = Event(run=run.coordinator.run, kind="heartbeat", worker=name, **health)
+        run.worker.emit(Envelope.of(event))
+        run.settle()
+
+    run = GrowingSites(tmp_path, 5)
+    run.learn()
+    beat("shop-0")
+    run.wait(40)
+    beat("shop-1", bad_rows=1200)
+    beat("shop-2", is_unreadable=True)
+    beat("shop-3")
+    while "shop-2" not in (waits := folder_status(tmp_path)["waits"]):
+        run.settle()  # the leader writes its state once in a real second
+    for said in ("shop-0 is silent", "shop-1 leaves out 1,200 rows", "shop-2 cannot read its new"):
+        assert (said in waits, caplog.text.count(said)) == (True, 1)
+    assert not {"shop-3", "shop-4"} & {*waits.split()}
 
 
 def _live(folder: Path, hours: int) -> tuple[GrowingSites, list[int]]:

@@ -3,6 +3,7 @@
 import operator
 import subprocess
 import sys
+import threading
 from contextlib import closing
 from functools import partial
 from multiprocessing.pool import ThreadPool
@@ -85,6 +86,59 @@ def test_two_loops_make_the_weighted_mean_and_its_figures(centre, no_warning):
     assert np.load(centre.out / "model.npz")["trainable/w"].tolist() == [6, 6]
     assert centre.losses() == [3, 3, 3]
     verified(centre.start, centre.out)
+
+
+def test_the_second_program_with_a_name_is_refused(centre):
+    def first():
+        with centre.join() as federation:
+            for model in federation:
+                federation.send(model.weights, examples=10)
+                has_sent.set()
+                if is_refused.wait(0.2):
+                    return
+
+    def second():
+        has_sent.wait()
+        with pytest.raises(fl.UserError, match="the same name"), centre.join() as federation:
+            add(federation, 1)
+        is_refused.set()
+
+    has_sent, is_refused = threading.Event(), threading.Event()
+    centre.lead(versions=10**6)
+    in_parallel(first, second)
+    wait_until(lambda: "two programs take part" in centre.aggregator.output, centre.aggregator)
+
+
+def test_a_rest_ends_with_new_rows_and_outlasts_the_loss_of_the_model(centre):
+    def rests(times):
+        output = centre.aggregator
+        wait_until(lambda: output.output.count("The run rests") >= times, output)
+
+    def train_until(is_done, federation):
+        for model in federation:
+            federation.send(model.weights, examples=10, metrics={"loss": 1.0})
+            if is_done(model):
+                return
+
+    centre.lead(versions="endless")
+    with centre.join() as federation:
+        train_until(lambda model: model.version == 6, federation)
+    rests(1)
+    with pika.Connection(pika.URLParameters(centre.url)) as connection:
+        connection.channel().queue_delete(Topology(centre.federation).latest_model.name)
+    rests(2)
+
+    def announce():
+        while not is_awake.wait(0.2):
+            federation.announce_rows()
+
+    def train():
+        train_until(lambda model: model.version > 6, federation)
+        is_awake.set()
+
+    is_awake = threading.Event()
+    with centre.join() as federation:
+        in_parallel(announce, train)
 
 
 def test_the_programs_of_the_manual_learn_without_a_framework(centre):

@@ -33,7 +33,7 @@ NOT_SAVED = {
     "EvaluationSchedule": "_ended",
     "Leader": """call_at outcome presence _ahead _ask_again_at _asked _clock _experiment
         _fetched_bytes _for_turns _hold_at_most _releases _observers _participants _port
-        _traces _states _client_names _replies""",
+        _traces _states _client_names _replies _declarations _namesakes""",
     "Intake": "_asked _deliveries _knows_model _largest _normal _port _resumes _senders",
     "Ledger": """durable epoch folder store _beside _cache _closed _db _entered _every_updates
         _has_rejected _has_user_strategy _new_states _older _on_locked _rejections _replica
@@ -62,7 +62,7 @@ NOT_SAVED = {
     "TurnTimeout": "_most _said",
     # A selection observes the ledger's versions again.
     "Selector": "_absent _admits_all _arrival _clients _duration _seed selection",
-    "UpdateAdmission": """rules _any_extras _widens _takes_submodels _measures
+    "UpdateAdmission": """rules _is_endless _any_extras _widens _takes_submodels _measures
         _rejects_long _compares_in_buffer
         _too_long changes _drift columns""",
     "OutlierDetector": "_table _sends _medians _maxima _scales _first_lengths",

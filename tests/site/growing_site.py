@@ -78,6 +78,7 @@ class Shop:
         self.current = folder / "site/current"
         self.version = 0
         self.run_id = "run"
+        self.sides_size = 1000
         self.tables: dict[str, Any] = {}
         self.evaluations: list[Evaluation] = []
         self._thread: threading.Thread | None = None
@@ -121,7 +122,7 @@ class Shop:
             plan=Plan.of(experiment, "delta").in_run(task),
             tensors={
                 "trainable/slope": np.array([slope], np.float32),
-                "trainable/sides": np.zeros(1000, np.float32),
+                "trainable/sides": np.zeros(self.sides_size, np.float32),
             },
         )
         self.leader.publish_model(Envelope.of(model, headers))

@@ -96,6 +96,21 @@ def test_a_failed_run_delivers_nothing_bad_and_the_next_run_must_catch_up(
     assert shop.in_use() == (1, 2)
 
 
+@pytest.mark.slow
+def test_another_architecture_must_match_the_stored_loss(shop: Shop) -> None:
+    size = shop.folder / "size"
+    size.write_text("1000")
+    shop.task.write_text(TASK.replace("1000", f"int(open({str(size)!r}).read())"))
+    shop.start()
+    shop.answer(2)
+    assert shop.in_use() == (1, 2)
+    size.write_text("1001")
+    shop.run_id, shop.sides_size = "second", 1001
+    shop.start()
+    assert [shop.answer(slope).version_in_use for slope in (1, 1.9, 2.001)] == [0, 0, 4]
+    assert shop.in_use() == (4, 2.001)
+
+
 def test_a_folder_is_replaced_whole_or_not_at_all(tmp_path: Path) -> None:
     link = tmp_path / "current"
     for number in range(9):
@@ -105,4 +120,16 @@ def test_a_folder_is_replaced_whole_or_not_at_all(tmp_path: Path) -> None:
     with pytest.raises(FileNotFoundError), replacing_folder(link) as folder:
         (folder / "missing/a").write_text("9")
     assert (link / "a").read_text() == "8"
-    assert sorted(file.read_text() for file in tmp_path.glob(".current/*/a")) == ["6", "7", "8"]
+    assert sorted(file.read_text() for file in tmp_path.glob(".current/[0-9]/a")) == ["6", "7", "8"]
+    # A container sees the hidden folder under another name.
+    mounted = (tmp_path / ".current").rename(tmp_path / "mounted")
+    assert (mounted / "latest/a").read_text() == "8"
+
+
+def test_a_link_that_leads_straight_to_its_version_is_continued(tmp_path: Path) -> None:
+    link = tmp_path / "current"
+    (tmp_path / ".current/1").mkdir(parents=True)
+    link.symlink_to(".current/1")
+    with replacing_folder(link) as folder:
+        assert link.resolve() != folder
+    assert link.resolve() == folder == tmp_path / ".current/2"

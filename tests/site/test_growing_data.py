@@ -9,6 +9,8 @@ from tests.site.training_process.harness import Lab, lab, need_sandbox, task_wit
 __all__ = ["lab", "shop"]
 pytestmark = pytest.mark.slow
 
+ENDLESS = {"experiment": {"versions": "endless"}}
+
 
 def kept(before: dict[int, int], after: dict[int, int], rows: range) -> dict[int, int]:
     """Checks that the site has these rows, on their old sides. Returns all sides so far."""
@@ -67,6 +69,46 @@ def test_a_broken_file_or_a_new_category_gets_one_line(
     assert "earlier rows" not in shop.service.activity
     assert caplog.text.count("keeps its earlier rows") == 1
     assert caplog.text.count("is none of the categories") == 1
+
+
+def health(shop: Shop, **wanted: object) -> None:
+    def fits(one: object) -> bool:
+        is_heartbeat = getattr(one, "kind", "") == "heartbeat"
+        return is_heartbeat and all(getattr(one, name) == wanted[name] for name in wanted)
+
+    shop.receive(fits)
+
+
+def test_bad_rows_hold_up_no_good_ones_also_after_a_restart(
+    shop: Shop, caplog: pytest.LogCaptureFixture
+) -> None:
+    shop.tables = ENDLESS
+    shop.start()
+    sides = shop.sides()
+    shop.append("a,900,,1\na,901,oops,1\na,902,,3\na,903,5,\n" + lines(range(200, 300)))
+    health(shop, bad_rows=4, is_unreadable=None)
+    kept(sides, shop.sides(), range(300))
+    assert "4 bad rows left out" in caplog.text
+    shop.start(metrics={"may_leave": ["loss"]})
+    kept(sides, shop.sides(), range(300))
+    health(shop, bad_rows=None)
+    shop.append("a,904,,1\n" * 400)
+    health(shop, is_unreadable=True)
+
+
+def test_a_reading_that_has_failed_is_repeated(shop: Shop) -> None:
+    trouble = shop.folder / "trouble"
+    check = f"\n        assert not __import__('os').path.exists({str(trouble)!r})\n        kinds ="
+    shop.task.write_text(TASK.replace("\n        kinds =", check))
+    shop.tables = ENDLESS
+    shop.start()
+    sides = shop.sides()
+    trouble.touch()
+    shop.append(lines(range(200, 300)))
+    health(shop, is_unreadable=True)
+    trouble.unlink()
+    health(shop, is_unreadable=None)
+    kept(sides, shop.sides(), range(300))
 
 
 def test_a_reader_of_the_task_gets_no_half_row(

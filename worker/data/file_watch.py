@@ -4,6 +4,7 @@ import os
 import time
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
+from math import inf
 from pathlib import Path
 
 #: Files are at rest if they stay the same for so many seconds. Others are read after the tries.
@@ -15,6 +16,8 @@ _SHARE = 0.05
 #: data may have a log, for example.
 _FREE_READINGS = 2
 _LONGEST_PAUSE_S = 600.0
+#: A reading that has failed is repeated after so many seconds, and then ever more rarely.
+_FIRST_RETRY_S = 5.0
 _TEXTS = (".csv", ".tsv", ".jsonl", ".ndjson")
 
 #: For each file: its inode, its size, and the times of its last changes.
@@ -23,7 +26,7 @@ _UNREAD = (0, 0, 0, 0)
 
 
 class FileWatch:
-    """Call ``begin`` before each reading, and ``end`` after it, even if it has failed."""
+    """Call ``begin`` before each reading, and ``end`` or ``fail`` after it."""
 
     def __init__(self) -> None:
         #: The files and folders to watch.
@@ -33,6 +36,8 @@ class FileWatch:
         self._is_reading = False
         self._look_at = 0.0
         self._in_vain = 0
+        self._retry_s = _FIRST_RETRY_S
+        self._retry_at = inf
 
     def begin(self) -> None:
         """Note that a reading begins."""
@@ -41,8 +46,19 @@ class FileWatch:
 
     def end(self, has_news: bool) -> None:
         """has_news: whether the reading has brought other rows."""
-        if not self._is_reading:  # the task has kept its rows
-            return
+        if self._is_reading:  # otherwise, the task has kept its rows
+            self._retry_s, self._retry_at = _FIRST_RETRY_S, inf
+            self._note_read(has_news)
+
+    def fail(self) -> None:
+        """Note that the reading has failed. Its cause may pass, such as a lack of memory."""
+        if _list(self.paths) != self._read:  # a repetition must not delay the next look
+            self._note_read(has_news=False)
+        self._is_reading = False
+        self._retry_at = time.monotonic() + self._retry_s
+        self._retry_s = min(2 * self._retry_s, _LONGEST_PAUSE_S)
+
+    def _note_read(self, has_news: bool) -> None:
         self._is_reading = False
         listing = _list(self.paths)
         now = time.time_ns()
@@ -60,8 +76,10 @@ class FileWatch:
         self._look_at = time.monotonic() + pause_s
 
     def has_changed(self) -> bool:
-        """Returns whether the files differ from those that were read. Call this at any rate."""
+        """Returns whether the files may differ from those that were read. Call this at any rate."""
         started = time.monotonic()
+        if started >= self._retry_at:
+            return True
         if started < self._look_at:
             return False
         has_changed = _list(self.paths) != self._read

@@ -39,7 +39,14 @@ class GrowingRows:
     seen: tuple[str, Hashes, Hashes] | None = None
     #: The sides of the splits that this process has made for the first time.
     new_sides: dict[str, Hashes] = field(default_factory=dict)
+    #: For each file, how many rows were left out because a cell cannot be read.
+    bad_rows: dict[str, int] = field(default_factory=dict)
     _are_old: set[bool] = field(default_factory=set)
+
+    @property
+    def was_read_before(self) -> bool:
+        """Whether the task has once understood its files, so that a bad cell is an accident."""
+        return self.have_changed or bool(self.sides)
 
     @property
     def has_old_sides(self) -> bool:

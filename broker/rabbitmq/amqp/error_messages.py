@@ -203,7 +203,7 @@ def certificate_refused(error: ssl.SSLCertVerificationError, server: str) -> Cer
     else:
         why = (
             f"is not signed by a trusted authority ({error.verify_message}): name the authority's "
-            "certificate with --tls-ca"
+            "certificate with --tls-ca, or in fl.join with tls_ca="
         )
     return CertificateRefused(f"the certificate of {server} {why}")
 

@@ -50,6 +50,8 @@ class Declarations:
         self.depths: dict[str, tuple[int, int | None]] = {}
         #: Queues for which the last check reported no messages and no consumers, perhaps wrongly.
         self._empty: set[str] = set()
+        #: How often the queues were declared: at the start, after a reconnect, or after a deletion.
+        self.count = 0
 
     @property
     def are_others(self) -> bool:
@@ -207,6 +209,7 @@ class TopologyRepair(RobustChannel):
 
     def _declared(self, channel: Channel) -> None:
         """Called when the broker has accepted all declarations: begin the regular checks."""
+        self._declarations.count += 1
         self.backoff.reset()
         self.mark_working()
         self.link.later(_LOOK_S, lambda: self._poll_topology(channel))

@@ -1,4 +1,10 @@
-"""Replaces all files of a folder in one step. The folder is a link into a hidden one beside it."""
+"""Replaces all files of a folder in one step. The folder is a link into a hidden one beside it::
+
+    current -> .current/latest -> .current/7
+
+A container that mounts a link gets its target of that moment for ever. So it mounts the hidden
+folder, which has nothing but the versions, and reads ``latest``.
+"""
 
 import shutil
 from collections.abc import Iterator
@@ -15,7 +21,8 @@ _KEPT = 2
 def replacing_folder(link: Path) -> Iterator[Path]:
     """Yields an empty folder. If the caller succeeds, ``link`` leads to it. Raises: OSError."""
     store = link.with_name(f".{link.name}")
-    before = link.readlink().name if link.is_symlink() else ""
+    latest = store / "latest"
+    before = (latest if latest.is_symlink() else link).resolve().name
     number = int(before) + 1 if before.isdecimal() else 1
     folder = store / str(number)
     shutil.rmtree(folder, ignore_errors=True)  # a crash may have left it
@@ -24,13 +31,20 @@ def replacing_folder(link: Path) -> Iterator[Path]:
         yield folder
         for path in (*folder.rglob("*"), folder):
             (sync_folder if path.is_dir() else sync_file)(path)
-        new = store / "link"
-        new.unlink(missing_ok=True)
-        new.symlink_to(folder.relative_to(link.parent))  # the parent may be mounted elsewhere
-        new.replace(link)
+        _point(latest, folder, store)
     except BaseException:
         shutil.rmtree(folder, ignore_errors=True)
         raise
+    _point(link, latest, store)
+    sync_folder(store)
     sync_folder(link.parent)
-    for old in {*store.iterdir()} - {store / str(number - age) for age in range(_KEPT + 1)}:
+    kept = {latest, *(store / str(number - age) for age in range(_KEPT + 1))}
+    for old in {*store.iterdir()} - kept:
         shutil.rmtree(old, ignore_errors=True)
+
+
+def _point(link: Path, target: Path, store: Path) -> None:
+    new = store / "link"
+    new.unlink(missing_ok=True)
+    new.symlink_to(target.relative_to(link.parent))  # the parent may be mounted elsewhere
+    new.replace(link)

@@ -29,7 +29,6 @@ from fluffle.site.page.activity_file import Activity, publish_activity
 from fluffle.site.policy.rules import OpenPolicy, SitePolicy
 from fluffle.site.service.current_model import CURRENT
 from fluffle.site.service.model_store import MODELS
-from fluffle.site.service.rejection_warnings import warn_of_reply
 from fluffle.site.service.service import SiteService
 from fluffle.site.setup.folder import SECRET
 from fluffle.site.studies.store import StudyStore
@@ -113,7 +112,6 @@ def run_site(
         with publish_activity(records, lambda: _CONNECTING):
             port = _first_connection(broker, site)
         ready.waits = port.waits
-        port.hear_rejections(warn_of_reply)
         gate = gated(port)
         metrics = WorkerMetrics(registry, 1)
 
@@ -137,6 +135,7 @@ def run_site(
             own=own,
             launches=site.launches,
         )
+        port.hear_rejections(service.on_reply)
 
         def activity() -> Activity:
             return _CONNECTING if port.waits() else Activity(True, service.activity)

@@ -26,7 +26,15 @@ from fluffle.aggregator.coordinator.rejection_groups import UNUSED
 from fluffle.aggregator.ledger.facts.sites import Site
 from fluffle.aggregator.ledger.view import RunFacts, open_ledger, read_run_facts
 from fluffle.aggregator.observers.base import Observer
-from fluffle.schemas import ClientFailed, ClientUpdate, Evaluation, GlobalModel, Message, UserError
+from fluffle.schemas import (
+    ClientFailed,
+    ClientUpdate,
+    Evaluation,
+    Event,
+    GlobalModel,
+    Message,
+    UserError,
+)
 from fluffle.schemas.messages import VALIDATION
 from fluffle.schemas.wire.rejection_reasons import REASONS
 
@@ -114,6 +122,7 @@ class AggregatorMetrics(Collector, Observer):
         yield from _coordinator_metrics(self.service)
         presence = self.service.presence if self.service else None
         yield from _site_metrics(now.sites if now else [], presence.last_heard if presence else {})
+        yield from _data_metrics([*presence.health.heartbeats.values()] if presence else [])
         if now is not None and now.status != "running":
             self._end_was_read.set()
 
@@ -219,6 +228,18 @@ def _site_metrics(sites: list[Site], heard: Mapping[str, float]) -> Iterator[cor
             seen.add_metric([site.name], at)
     yield from (versions, seen)
     yield from _site_result_metrics([site for site in sites if site.evaluated_version is not None])
+
+
+def _data_metrics(heartbeats: Sequence[Event]) -> Iterator[core.Metric]:
+    """Yields what the sites of an endless run say about their data."""
+    text = "Rows that the site leaves out, because it cannot read one of their cells."
+    bad = core.GaugeMetricFamily("fluffle_site_bad_rows", text, labels=["site"])
+    text = "1 if the site cannot read its new data, and keeps its earlier rows."
+    unreadable = core.GaugeMetricFamily("fluffle_site_unreadable", text, labels=["site"])
+    for event in heartbeats:
+        bad.add_metric([event.worker], event.bad_rows or 0)
+        unreadable.add_metric([event.worker], bool(event.is_unreadable))
+    yield from (bad, unreadable) if heartbeats else ()
 
 
 def _site_result_metrics(sites: list[Site]) -> Iterator[core.Metric]:

@@ -77,6 +77,9 @@ class FaultyAggregatorPort:
     def hears(self) -> bool:
         return True
 
+    def declarations(self) -> int:
+        return 0
+
     def waits(self) -> str:
         return ""
 

@@ -1,9 +1,9 @@
 """Reads the cells of one column as numbers, categories or names."""
 
 import re
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
-from functools import cached_property
+from functools import cached_property, partial
 from typing import Any, NamedTuple, NoReturn, Self
 
 import numpy as np
@@ -30,6 +30,13 @@ _CODE = re.compile(r"0[0-9]+")
 _WHOLE = re.compile(r"-?[0-9]+(?=(\.0+)?$)")
 #: The number of long numbers in which a warning looks for lost digits.
 _LONG = 20
+
+
+class BadCell(UserError):
+    """A cell cannot be read."""
+
+    #: Returns the rows of the sheet that have such a cell in this column.
+    rows: Callable[[], NDArray[np.int64]]
 
 
 class Values(NamedTuple):
@@ -303,7 +310,15 @@ class ColumnReader:
             cell = self._sheet.columns[self._place][self._rows[row]].as_py()
             self._sheet.check_decoded(str(cell), where)
         why = why.replace(ascii(cell_parsing.OWN)[1:-1], "")
-        raise UserError(f"{where}: {why}")
+        error = BadCell(f"{where}: {why}")
+        error.rows = partial(self._rows_like, row)
+        raise error
+
+    def _rows_like(self, row: int) -> NDArray[np.int64]:
+        column = arrow_columns.cells_of(self._sheet.columns[self._place], self._rows)
+        cells = np.array(arrow_columns.texts(column), object)
+        rows: NDArray[np.int64] = self._rows[cells == cells[row]]
+        return rows
 
     def _where(self, row: int) -> str:
         place = self._sheet.place(int(self._rows[row]))

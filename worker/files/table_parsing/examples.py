@@ -20,6 +20,7 @@ from fluffle.worker.data.column_summaries import client_skew_warnings
 from fluffle.worker.data.date_parsing import as_single_times, as_times, time_warnings
 from fluffle.worker.data.declared_classes import encode_classes, numbering_warnings
 from fluffle.worker.data.description import checksum_of
+from fluffle.worker.data.growing_rows import growing_rows
 from fluffle.worker.data.reading_context import check_declared, note_taken_columns, reads_by_patient
 from fluffle.worker.files.folder_listing import stem_of
 from fluffle.worker.files.reading_summary import (
@@ -31,7 +32,7 @@ from fluffle.worker.files.reading_summary import (
 )
 from fluffle.worker.files.table_formats.dispatch import read_or_refuse
 from fluffle.worker.files.table_formats.sheet import ColumnRequest, NoRows, Sheet, column_key
-from fluffle.worker.files.table_parsing.column_values import ColumnReader, as_floats
+from fluffle.worker.files.table_parsing.column_values import BadCell, ColumnReader, as_floats
 from fluffle.worker.files.table_parsing.encoding_arguments import EncodingRequest
 from fluffle.worker.files.table_parsing.error_hints import drop_rows_hint
 from fluffle.worker.files.table_parsing.feature_choice import choose_features
@@ -52,6 +53,8 @@ from fluffle.worker.files.unreadable import Unreadable
 
 #: With fewer rows, two files often happen to have the same rows.
 _COPIED = 3
+#: With more different bad cells, a growing file has another form. Each costs a further reading.
+_BAD_CELLS = 20
 
 
 class _Part(NamedTuple):
@@ -107,7 +110,7 @@ class _Reading:
             self.features = Features(self.request.rules(own_features, str(file)))
         known = set(map(column_key, self.features.names))
         left_out += [f"column {name}" for name in own_features if column_key(name) not in known]
-        self.parts.append(_part(table, self.features, file))
+        self.parts.append(_readable_part(table, self.features, file))
         self.unread = tuple(unread)
         if decimal := "," if table.has_decimal_comma else wanted.decimal:
             self.format = TableFormat(decimal=decimal, delimiter=table.sheet.delimiter)
@@ -324,6 +327,28 @@ def _check_same_unit(wanted: ColumnRequest, name: str, first: _Part, part: _Part
             f"column {name!r} has the unit {first_unit} in {first.file}, but {unit} in "
             f"{part.file}. Use one unit, or {remedy}."
         )
+
+
+def _readable_part(table: FileTable, features: Features, file: Path) -> _Part:
+    """If the file grows at a site, leaves out bad rows, so that they do not hold up good ones."""
+    growing = growing_rows()
+    if growing is None or not growing.was_read_before:
+        return _part(table, features, file)
+    count, doubts = len(table.rows), [*table.doubts]
+    errors: list[BadCell] = []
+    while True:
+        try:
+            part = _part(table, features, file)
+            break
+        except BadCell as error:
+            errors.append(error)
+            table.rows, table.doubts = np.setdiff1d(table.rows, error.rows()), [*doubts]
+            if len(errors) > _BAD_CELLS or 2 * len(table.rows) < count:
+                raise errors[0] from None
+    if bad := count - len(table.rows):
+        table.doubts.append(f"{format_count(bad, 'bad row')} left out, first {errors[0]}")
+    growing.bad_rows[str(file)] = bad
+    return part
 
 
 def _part(table: FileTable, features: Features, file: Path) -> _Part:

@@ -9,12 +9,15 @@ import time
 from collections.abc import Mapping
 from contextlib import ExitStack
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Any, Self
 
 from fluffle.base.errors import describe, printable
 from fluffle.base.logs import WarnOnce, default_logging
+from fluffle.broker import Envelope
+from fluffle.broker.rabbitmq.amqp.broker_url import add_url_parameters
 from fluffle.broker.rabbitmq.broker import RabbitMQBroker
-from fluffle.schemas import GlobalModel, UserError
+from fluffle.schemas import Event, GlobalModel, RunStamp, UserError
 from fluffle.schemas.messages import Rejection
 from fluffle.schemas.tables.participation import SITE_NAME
 from fluffle.schemas.tensors import first_non_finite
@@ -68,6 +71,7 @@ class Federation:
         self._is_begun_again = False
         self._is_over = False
         self._result: Model | None = None
+        self._leader: RunStamp | None = None
 
     def __enter__(self) -> Self:
         if self._stack is not None:
@@ -171,6 +175,15 @@ class Federation:
         self._child.answers.put(answer)
         self._gate.is_idle.wait()
 
+    def announce_rows(self) -> None:
+        """Tell an endless run that you have new examples, so that it ends its rest at once. The
+        loop waits during a rest, so call this from another thread.
+        """
+        self._check_is_open()
+        if self._leader is not None:  # otherwise, your first update is still to come
+            event = Event(run=self._leader, kind="new_data", worker=self._name, client=self._name)
+            self._gate.emit(Envelope.of(event))
+
     @property
     def result(self) -> Model:
         """The run's model, after the loop has ended with the run."""
@@ -214,6 +227,7 @@ class Federation:
         return Model(version, self._form.for_user(weights_of(whole.model, version)))
 
     def _on_model(self, model: GlobalModel, size: int) -> None:
+        self._leader = model.run
         if model.asks_for_weights and not self._gate.policy.shares_first_weights(model.plan):
             remedy = "" if self._form.first else "Pass weights= to fl.join at one client. Or: "
             self._warn(
@@ -222,7 +236,9 @@ class Federation:
             )
 
     def _on_rejection(self, rejection: Rejection) -> None:
-        if not (rejection.harmless or rejection.reason in _PASSING):
+        if rejection.reason == "name_in_use":
+            self._service.on_reply(rejection)
+        elif not (rejection.harmless or rejection.reason in _PASSING):
             why = f"{rejection.reason}: {printable(rejection.detail, 500)}"
             self._gate.for_loop.put(UserError(f"the centre has rejected the update ({why})"))
 
@@ -234,6 +250,8 @@ def join(
     weights: Any = None,
     federation: str = "fluffle",
     connect_timeout: float | None = None,
+    tls_ca: str | Path | None = None,
+    password_file: str | Path | None = None,
 ) -> Federation:
     """Take part in a run from your own training loop. Use the result in a ``with`` block.
 
@@ -246,6 +264,9 @@ def join(
             in a dict, or in a list if they have no names.
         federation: The prefix of the run's queues.
         connect_timeout: For how many seconds to try the first connection. Default: no limit.
+        tls_ca: The certificate of the authority that has signed the broker's. Default: the
+            system's authorities.
+        password_file: A file with the password of the user in the URL.
 
     Returns:
         The object to loop over. It connects when the ``with`` block begins.
@@ -259,7 +280,9 @@ def join(
             "digits"
         )
     timeout_s = math.inf if connect_timeout is None else connect_timeout
-    connection = RabbitMQBroker(broker, federation, name, connect_timeout_s=timeout_s)
+    ca, password = (None if file is None else Path(file) for file in (tls_ca, password_file))
+    url = add_url_parameters(broker, ca, password=password) if ca or password else broker
+    connection = RabbitMQBroker(url, federation, name, connect_timeout_s=timeout_s)
     return Federation(connection, name, WeightForm(weights))
 
 

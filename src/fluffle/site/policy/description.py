@@ -104,6 +104,9 @@ def _of_work(policy: SitePolicy) -> Iterator[str]:
     pauses = ", and for how long the work has shown no progress"
     pauses = "" if policy.has_privacy_budget else pauses
     yield f"reports: that the site is at work, how far a transfer is{pauses}"
+    if not policy.has_privacy_budget:
+        rows = ", and how many rows it cannot" if policy.metric_leaves("bad_rows") else ""
+        yield f"  in an endless run without a study, also whether it can read its data{rows}"
     if policy.hours is not None:
         yield f"hours: only {policy.hours.open}"
     for key, limit in policy.traffic.model_dump(exclude_none=True).items():

@@ -1,9 +1,9 @@
 """Keeps the model that a machine uses at one stable path (``fluffle.base.linked_folder``).
 
 The folder has the files of ``model_store`` and ``version.json``. A version replaces the model
-unless it is clearly worse on the recent held-out rows. Without a comparable model, the version is
-compared with untrained weights. The files follow a decision within seconds, or later if writing
-them takes long.
+unless it is clearly worse on the recent held-out rows. A model of another architecture cannot be
+measured, so its stored results stand in. Without a model, the version is compared with untrained
+weights. The files follow a decision within seconds, or later if writing them takes long.
 """
 
 import json
@@ -78,10 +78,14 @@ class Version:
     measured: dict[bool, Mapping[str, float]] = field(default_factory=dict)
     #: The least by which another version was clearly worse on these rows. It saves further tests.
     clear_loss: float = math.inf
+    #: The results with which its files were written.
+    stored: Mapping[str, float] = field(default_factory=dict)
 
     def metrics_on(self, trainer: TrainerProxy, rows: Rows | None) -> Mapping[str, float]:
         """Measure the model that the files have. rows: None stands for all."""
         weights = self.weights
+        if not weights:  # of another architecture
+            return self.stored
         if has_separate_model(trainer.plan) and self.state:
             weights = own_model(trainer.plan, self.state, weights)
         scope = Scope(self.number, at_site=True, state=self.state, test_indices=rows)
@@ -126,7 +130,7 @@ class CurrentModel:
         if not has_separate_model(trainer.plan):
             new.measured[False] = measured.metrics
         try:
-            old = self._comparable(trainer, new)
+            old = self._comparable(trainer, new, name)
             compared = defined_metrics(self._metrics(trainer, old, recent=False))
             why = self._why_worse(trainer, Criterion.of(name), new, old, measured.examples)
             metrics = self._metrics(trainer, new, recent=False)
@@ -176,10 +180,12 @@ class CurrentModel:
         self.write(task, now=True)
         self._in_use = self._unwritten = None
 
-    def _comparable(self, trainer: TrainerProxy, new: Version) -> Version:
+    def _comparable(self, trainer: TrainerProxy, new: Version, metric: str) -> Version:
         old = self._in_use or _read(self.link)
-        if old is None or spec(old.weights) != spec(new.weights):
-            old = Version("", 0, model_groups(trainer.initial()))
+        if old is not None and spec(old.weights) != spec(new.weights):
+            old = replace(old, weights={}, state=None) if old.weights else old
+            old = old if metric in old.stored else None
+        old = old or Version("", 0, model_groups(trainer.initial()))
         self._in_use = old
         return old
 
@@ -224,6 +230,9 @@ class CurrentModel:
         other = "the model in use" if old.run_id else "an untrained model"
         count = f"{len(rows):,} recent" if len(rows) else "the"
         found = f"its {by.name} on {count} held-out examples is {values[0]}"
+        if not old.weights:
+            remedy = "To use the new architecture anyway, delete the link and restart the site"
+            return f"{found}, but {other} had {values[1]}. {remedy}"
         earlier = ", and an earlier one was better still" if self._lost else ""
         return f"{found}, but {other} has {values[1]}{earlier}"
 
@@ -259,5 +268,6 @@ def _read(link: Path) -> Version | None:
         facts = json.loads((link / _FACTS).read_bytes())
         arrays = unpack((link / _WEIGHTS).read_bytes())[1] or {}
         state = {k.removeprefix(_STATE): a for k, a in arrays.items() if k.startswith(_STATE)}
-        return Version(facts["run_id"], facts["version"], model_groups(arrays), state or None)
+        version = Version(facts["run_id"], facts["version"], model_groups(arrays), state or None)
+        return replace(version, stored=facts.get("metrics") or {})
     return None

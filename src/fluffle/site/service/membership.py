@@ -64,6 +64,10 @@ class Membership:
         self._leader = None
         self.end_part()
 
+    def give_way(self) -> None:
+        """Leave the site's name to another program. The verdicts so far were partly that one's."""
+        self._leader = self._part = None
+
     def end_part(self) -> None:
         """Log the site's contribution, and forget it. The aggregator is not told."""
         if self._part is not None:

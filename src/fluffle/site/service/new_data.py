@@ -82,7 +82,7 @@ class NewData:
             except process.Interrupted:
                 return False
             except UserError as error:
-                data.watch.end(has_news=False)
+                data.watch.fail()
                 _warn(data.trouble, describe(error))
                 data.trouble = describe(error)
         if data.edition == edition:

@@ -33,20 +33,24 @@ from pathlib import Path
 from fluffle.base.errors import describe
 from fluffle.broker import Envelope, Recalled
 from fluffle.schemas import GlobalModel, Message, Plan, RunStamp, Tensors, UserError
+from fluffle.schemas.messages import Rejection
 from fluffle.schemas.study.proposals import Proposal, Retraction
 from fluffle.schemas.study.requests import Request
 from fluffle.schemas.wire.protocol import Mismatch
+from fluffle.schemas.wire.rejection_reasons import REASONS
 from fluffle.site.gate.gate import Gate
 from fluffle.site.measurements.train_test_overlap import OverlapDetector
 from fluffle.site.service.context import SiteContext
 from fluffle.site.service.eligibility import Eligibility
 from fluffle.site.service.error_sender import ErrorSender
+from fluffle.site.service.heartbeat import Heartbeat
 from fluffle.site.service.last_version import judge_answered
 from fluffle.site.service.membership import Membership
 from fluffle.site.service.new_data import NewData
 from fluffle.site.service.participation import CannotLoad, Participation
 from fluffle.site.service.progress_reports import ProgressReporter
 from fluffle.site.service.proposal_handler import ProposalHandler
+from fluffle.site.service.rejection_warnings import warn_of_reply
 from fluffle.site.service.request_handler import RequestHandler
 from fluffle.site.service.run_end import SiteRunEnd
 from fluffle.site.service.state_machine import RETRYING, SiteStateMachine
@@ -109,6 +113,7 @@ class SiteService(Service):
         self._client = client
         self._on_model = on_model
         self._mismatch: Mismatch | None = None
+        self._refusal: UserError | None = None
         self._proposal_handler = ProposalHandler(gate, studies, client) if studies else None
         self._releases = ErrorSender(gate, WithheldErrors(studies)) if studies else None
         task_choice = TaskChoice(lambda: gate.policy, studies, own)
@@ -131,6 +136,7 @@ class SiteService(Service):
         self._reports = ProgressReporter(gate, client, self._shutdown.told, abandon)
         self._requests = RequestHandler(self._site, self._reports)
         self._new_data = NewData(self._site, self._reports)
+        self._heartbeat = Heartbeat(self._site)
         self._machine = SiteStateMachine()
         self._membership = Membership(self._site, stay, on_turn)
         self._eligibility = Eligibility(self._site, self._machine, self._membership, stay)
@@ -149,6 +155,13 @@ class SiteService(Service):
             activity += f", but keeps its earlier rows: {data.trouble.rstrip('.')}"
         closed = self._gate.why_closed
         return f"waits, because {closed}" if closed else activity
+
+    def on_reply(self, reply: Rejection) -> None:
+        """Log a rejection, or end the service if it must not take part. For any thread."""
+        if reply.reason == "name_in_use":
+            self._refusal = UserError(f"the centre refuses {self._client}: {REASONS[reply.reason]}")
+        else:
+            warn_of_reply(reply)
 
     def first_weights(self, plan: Plan) -> Tensors:
         """Returns weights for a check of the site's own task. Raises: UserError if it fails."""
@@ -171,6 +184,9 @@ class SiteService(Service):
         policy_changes = 0
         try:
             for arrived in iter_models(self._gate, self._client, self._shutdown.told):
+                if self._refusal is not None:
+                    self._membership.give_way()
+                    raise self._refusal
                 if machine.has_timed_out("unlisted"):
                     raise UserError(machine.reason)
                 self._site.end_withdrawn_child()
@@ -193,6 +209,8 @@ class SiteService(Service):
                     self._read_letters(newest)
                 elif newest and machine.state == "admitted":
                     self._while_idle(newest)
+                if newest and self._membership.part_in(newest.model):
+                    self._heartbeat.send_if_due(newest.model)
                 self._site.write_current()
                 is_over = machine.has_timed_out("awaiting best")
                 if is_over and newest and self._run_end.end_run(newest.model):

@@ -148,6 +148,8 @@ class Sources(Value):
     columns: Annotated[str, Field(max_length=200)] | None = None
     #: One hash of all examples; "" if the task shows no arrays.
     sha256: Annotated[str, Field(pattern="^[0-9a-f]{0,64}$")] = ""
+    #: How many rows these readers have left out, because a cell cannot be read.
+    bad_rows: Annotated[int, Field(ge=0, le=2**40)] = 0
 
 
 class Sides(Value):

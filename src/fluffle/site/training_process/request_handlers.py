@@ -115,7 +115,8 @@ class RequestHandler:
             case protocol.ListSources():
                 sha256 = examples_sha256(self._task)
                 paths, columns = paths_of_readers(self._task), _listed(self._columns)
-                return protocol.Sources(paths=paths, sha256=sha256, columns=columns)
+                bad = sum(self._rows.bad_rows.values()) if self._rows else 0
+                return protocol.Sources(paths=paths, sha256=sha256, columns=columns, bad_rows=bad)
             case protocol.TakeSides():
                 return protocol.Sides(sides=self._rows.take_new_sides() if self._rows else {})
             case protocol.Load():
