@@ -44,6 +44,7 @@ from fluffle.schemas.wire.headers import (
     MEMORY,
     NEXT_SIGN,
     NO_EVALUATIONS,
+    RATIONED,
     RESUMED_FROM,
     TRAINED_ON,
 )
@@ -164,6 +165,8 @@ class Participants(Observer):
         self.presence.health.saw(site)
         if is_for_this_leader:
             self._log_lost_versions(site, envelope)
+        if RATIONED in envelope.headers:
+            self._coordinator.on_rationed()
         is_last = is_for_this_leader and NO_EVALUATIONS in envelope.headers
         if is_last and self._coordinator.on_last_evaluation(site):
             _log.warning(

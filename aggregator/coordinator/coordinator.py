@@ -96,6 +96,7 @@ class Coordinator:
         version="_run.version",
         updates="_run.updates",
         rounds="_run.round",
+        has_waited="_run.has_waited",
         evaluated="evaluations.newest",
         stopping="evaluations.stopping",
         _heard="evaluations.newest_for_strategy",
@@ -181,6 +182,11 @@ class Coordinator:
     def has_failed(self) -> bool:
         """Whether the run ends with a failure."""
         return self._run.ending[0] == "failed"
+
+    @property
+    def has_waited(self) -> bool:
+        """Whether a version has waited for clients that were far behind."""
+        return self._run.has_waited
 
     def elapsed_s(self, now: float) -> float:
         """Returns the run's duration so far in seconds, including earlier starts."""
@@ -377,6 +383,10 @@ class Coordinator:
     def on_evaluator(self) -> None:
         """Note that an evaluator is at work."""
         self._run.has_evaluator = True
+
+    def on_rationed(self) -> None:
+        """Note that a site's approval or privacy budget limits its updates."""
+        self._run.is_rationed = True
 
     def on_last_evaluation(self, site: str) -> bool:
         """Note that a site's approved evaluations are used up. Returns whether this is new."""

@@ -147,6 +147,7 @@ def _carry_out(run: Run, decision: Decision, now: float) -> Iterator[Effect]:
     else:
         run.wait = decision
         run.timers.decide_at = decision.until
+        run.has_waited |= decision.reason == "behind"
 
 
 def _finish(run: Run, end: End, now: float) -> Iterator[Effect]:

@@ -136,7 +136,7 @@ class Run:
         for version, records in checkpoint.history:
             selector.observe(version, records)
         strategy_decides = hasattr(strategy, "due_at")
-        waits_for_slow = experiment.has_rounds or _has_pace(experiment)
+        waits_for_slow = has_pace(experiment)
         self.rules = Rules(
             DecisionRules.of(experiment, strategy_decides),
             # A secretly sampled version waits for its whole cohort.
@@ -176,6 +176,9 @@ class Run:
         self.round = Round(has_fresh=has_fresh, attempt=checkpoint.attempt)
         #: What it waits for. None if the run makes no version now.
         self.wait: Wait | None = None
+        #: Whether clients may send only a limited number of updates.
+        self.is_rationed = experiment.has_rounds and experiment.dp_sgd is not None
+        self.has_waited = False
         #: Why the buffer that waits for its masks was closed. A restart forgets the reason.
         self.closed_by = "deadline"
         #: How many updates may wait for the ledger, until the leader sets another limit.
@@ -211,10 +214,10 @@ class Run:
         self.worker_failures = WorkerFailures(self.turns, self.workers, self.dispatcher)
 
 
-def _has_pace(experiment: Experiment) -> bool:
-    """Returns whether this is a run of ``paced`` whose keys leave the pace to the strategy."""
+def has_pace(experiment: Experiment) -> bool:
+    """Returns whether the run has rounds, or its keys leave the pace to the strategy ``paced``."""
     participation = experiment.participation
-    return (
+    return experiment.has_rounds or (
         experiment.aggregation.strategy == "paced"
         and experiment.awaits_trainings
         and (participation.mode, participation.selection) == ("concurrent", UNIFORM)

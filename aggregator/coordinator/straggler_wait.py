@@ -5,19 +5,35 @@ reached it hold a large share of the examples, the next version waits, and the f
 No rule here measures seconds.
 
 If a client's last update stands in for it, the allowance is ``LAPS`` trainings of a usual client.
+In a long run, it is about a twentieth of the run, unless clients may send only a limited number of
+updates. Otherwise, a client that hangs in its first training would stop such a run for minutes.
 Without such a memory, a client loses weight as soon as it misses its next turn. So this is the
 allowance, and a much smaller share is enough.
 """
 
 from collections.abc import Collection
+from math import inf
 
-from fluffle.aggregator.coordinator.state import Run
+from fluffle.aggregator.coordinator.state import Run, has_pace
 from fluffle.aggregator.strategies.effective_weights import LARGE_SHARE
+from fluffle.schemas import Experiment
 from fluffle.schemas.wire.field_types import is_site
 
 LAPS = 3
 #: The share of the examples that may be behind without a memory.
 SMALL_SHARE = 0.05
+#: The allowance lets a large client answer about this many times in a run.
+_ANSWERS = 20
+#: The run's versions count in whole steps, so that a somewhat longer run begins in the same way.
+_STEP = 200
+
+
+def straggler_allowance(experiment: Experiment, is_rationed: bool = False) -> float:
+    """Returns the allowance of a run with a memory; inf if its strategy follows a paper."""
+    if not has_pace(experiment):
+        return inf
+    versions = 0 if is_rationed else experiment.experiment.versions // _STEP * _STEP
+    return max(LAPS * experiment.in_flight / experiment.quorum, versions / _ANSWERS)
 
 
 def far_behind(run: Run) -> list[str]:
@@ -46,7 +62,7 @@ def are_too_many(run: Run, names: Collection[str]) -> bool:
 def _limits(run: Run) -> tuple[float, float]:
     """Returns the allowance, and the share of the examples that may have used it up."""
     experiment = run.experiment
-    allowance, share = LAPS * experiment.in_flight / experiment.quorum, LARGE_SHARE
+    allowance, share = straggler_allowance(experiment, run.is_rationed), LARGE_SHARE
     if not run.rules.has_rounds:
         return allowance if run.version else 0, share
     if not run.buffer.remembers:

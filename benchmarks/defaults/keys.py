@@ -84,6 +84,8 @@ def draw_keys(task: Shops, rng: np.random.Generator) -> dict:
     others = [{}, {}, {"server_learning_rate": 0.5}, {"once_per_version": True}]
     keys |= ends[rng.integers(len(ends))] | others[rng.integers(len(others))]
     versions = ROUNDS * clients // keys.get("quorum", at_once)
+    if "deadline_s" in keys:  # a round of FedAvg lasts as long as two such versions
+        versions *= 2
     return keys | {"concurrency": at_once, "versions": versions}
 
 

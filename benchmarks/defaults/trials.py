@@ -168,7 +168,7 @@ class Trial:
     #: The default's time, as a part of that of the rounds.
     time_used: float
     #: The default's lead at equal times, in points: in the mean of its last third, and at the
-    #: lowest point of its second half.
+    #: lowest point of its second half, apart from an absence that the rounds are spared.
     mean: float
     lowest: float
     #: The lead over the last third of all rounds, even if the default has had less time.
@@ -192,7 +192,9 @@ class Trial:
         # A round that is under way counts as finished.
         beside = theirs[np.ceil(used * np.arange(1, ROUNDS + 1)).astype(int) - 1]
         mean = ours[-third:].mean() - beside[-third:].mean()
-        lowest = ours[half:].min() - beside[half:].min()
+        leaves, returns = ABSENCES["away"] if federation.event == "away" else (0, 0)
+        alike = [at for at in range(half, ROUNDS) if not leaves < (at + 1) / ROUNDS <= returns]
+        lowest = ours[alike].min() - beside[alike].min()
         at_the_end = ours[-third:].mean() - theirs[-third:].mean()
         targets = targets_of(theirs)
         our_times = times_of(ours, used * seconds, targets)

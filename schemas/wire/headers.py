@@ -53,6 +53,8 @@ RETURNED = "returned"
 
 #: Its ``OptionalFacts``, as JSON.
 FACTS = "facts"
+#: An approval or a privacy budget limits how many more updates the site may send.
+RATIONED = "rationed"
 #: The evaluations that the site has approved are used up.
 NO_EVALUATIONS = "no_evaluations"
 

@@ -13,8 +13,7 @@ def test_the_default_keeps_up_with_rounds_in_a_random_federation(script, seed):
     assert trial.is_fair
     # Another processor's rounding moves both curves by up to a point.
     assert trial.mean > -2, str(trial)
-    # With seed 2, the momentum overshoots for four rounds, until the mean of the losses shows it.
-    assert trial.lowest > (-8 if seed == 2 else -5), str(trial)
+    assert trial.lowest > -5, str(trial)
 
 
 @pytest.mark.parametrize(

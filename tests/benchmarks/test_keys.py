@@ -10,5 +10,4 @@ pytestmark = pytest.mark.slow
 )
 def test_the_run_ends_near_fedavg(script, seed):
     distance, keys = script("keys").distance(seed)
-    # These weights are positive and get no momentum, so with a short deadline they converge slowly.
-    assert distance < (0.16 if "deadline_s" in keys else 0.15), keys
+    assert distance < 0.15, keys

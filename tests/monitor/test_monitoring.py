@@ -61,6 +61,8 @@ SITES = {
     "fluffle_site_held_out",
     "fluffle_site_evaluated_version",
     "fluffle_site_far",
+    "fluffle_site_bad_rows",
+    "fluffle_site_unreadable",
 }
 OF_SITES = {name for name in ASKED if name.startswith("fluffle_site_")}
 

@@ -42,7 +42,7 @@ NOT_SAVED = {
     "Archive": "_durable _epoch _file _folder _segments _size",
     "Coordinator": "rules experiment run plan plugins liveness roster rest",
     "Run": """experiment strategy stamp plan rules trigger rest liveness has_evaluator wait
-        asks_sites failed_initialisers one_per_client""",
+        is_rationed asks_sites failed_initialisers one_per_client""",
     # The data of a simulation never change.
     "KnownEvaluations": "site_means compared_from evaluated",
     # A simulation has no workers.

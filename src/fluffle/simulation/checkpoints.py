@@ -64,6 +64,8 @@ class CheckpointMetadata(BaseModel):
     wall_s: float
     #: An attribute in which a user's class keeps state (``unsaved_state``).
     own_state: str | None = None
+    #: Whether a version has waited for a large client (``straggler_wait``).
+    has_waited: bool = False
 
 
 class Checkpoint:

@@ -40,6 +40,7 @@ def convert_clients(coordinator: Coordinator, stored: dict[str, Any]) -> None:
     if "_states" not in turns:
         return
     turns["open"] = {name: Turn(turn, at, at) for name, (turn, at) in turns["open"].items()}
+    stored["has_waited"] = stored.get("pacing", {}).get("has_waited", False)
     roster = coordinator.roster
     from_ledger = roster.clients
     restore_state(roster, turns.pop("roster", {}))

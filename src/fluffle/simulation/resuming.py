@@ -12,6 +12,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
+from fluffle.aggregator.coordinator.straggler_wait import straggler_allowance
 from fluffle.aggregator.ledger.checksum import SEAL
 from fluffle.aggregator.ledger.corruption_checks import diagnose_damage, is_torn
 from fluffle.aggregator.ledger.disk import explain_write_errors
@@ -123,6 +124,12 @@ def _check_fits(checkpoint: Checkpoint, run: RunContext, meta: dict[str, str]) -
         raise UnusableCheckpoint(f"{key} has changed")
     if Plan.of(began, "delta") != Plan.of(experiment, "delta"):
         raise UnusableCheckpoint("the clients' training depends on the changed limits")
+    before, now = straggler_allowance(began), straggler_allowance(experiment)
+    has_other_pace = now < before or (now > before and checkpoint.about.has_waited)
+    if has_other_pace and not retired_formula(checkpoint.experiment):
+        raise UnusableCheckpoint(
+            "how long fast clients wait for slow ones depends on experiment.versions"
+        )
     if experiment.privacy is not None and column_of(experiment, run.code) != noise_of(meta)[1]:
         raise UnusableCheckpoint("the noise of privacy.mechanism depends on experiment.versions")
 

@@ -325,6 +325,7 @@ class VirtualRun:
             virtual_s=self.clock.now,
             wall_s=self.earlier_s + began - self._started,
             own_state=self._own_state.changed_attribute(),
+            has_waited=coordinator.has_waited,
         )
         constants = coordinator.run, coordinator.plan
         try:

@@ -14,6 +14,7 @@ from fluffle.aggregator.verify.replay import replay
 from fluffle.monitor.participation_warnings import participation_warnings
 from fluffle.schemas import UserError
 from fluffle.schemas.study.proposals import WITHDRAWN
+from fluffle.schemas.wire.headers import RATIONED
 from tests.aggregator.scripted_sites import SiteFederation
 
 
@@ -137,9 +138,17 @@ def test_the_deadline_waits_for_a_site_at_work_but_not_for_one_that_is_gone(tmp_
     assert run.coordinator.version == 1
 
 
-@pytest.mark.parametrize("versions", [100, 10_000])
-@pytest.mark.parametrize(("examples", "waits"), [(50, True), (None, True), (5, False)])
-def test_fast_sites_rest_only_for_a_site_that_may_be_large(tmp_path, examples, versions, waits):
+@pytest.mark.parametrize(
+    ("examples", "versions", "headers", "waits"),
+    [
+        (50, 100, {}, True),
+        (None, 100, {}, True),
+        (5, 100, {}, False),
+        (50, 10_000, {}, False),
+        (50, 10_000, {RATIONED: 1}, True),
+    ],
+)
+def test_fast_sites_rest_only_if_a_budget_binds(tmp_path, examples, versions, headers, waits):
     run = sites(tmp_path, "abcd", experiment={"versions": versions})
     if examples:
         run.wait(1)
@@ -150,7 +159,7 @@ def test_fast_sites_rest_only_for_a_site_that_may_be_large(tmp_path, examples, v
     for _ in range(8):
         run.tell("d", "training")
         if not run.coordinator.buffer.size:
-            rounds(run, "abc")
+            rounds(run, "abc", **headers)
     reached = run.coordinator.version
     assert reached - before == (3 if waits else 8)
     run.tell("d", "left")

@@ -17,7 +17,7 @@ from fluffle.schemas.decoded_headers import lost_version_in
 from fluffle.schemas.metrics.site_metrics import site_of
 from fluffle.schemas.tables.update_steps import Clip
 from fluffle.schemas.wire.auc_bins import AUC_BINS, AucBins
-from fluffle.schemas.wire.headers import LOST_VERSION, NO_EVALUATIONS
+from fluffle.schemas.wire.headers import LOST_VERSION, NO_EVALUATIONS, RATIONED
 from fluffle.site.gate.budgets import HOUR_S, Budgets
 from fluffle.site.measurements.held_out_metrics import warn_of_no_bins
 from fluffle.site.policy.rules import SitePolicy
@@ -86,6 +86,9 @@ class ContentChecker:
             if leaving is not message:
                 lost = lost_version_in(envelope.headers)
                 envelope = Envelope.of(leaving, {LOST_VERSION: lost} if lost else None)
+            approval = self.choice.approval if self.choice else None
+            if self.policy.privacy or CHARGE in cost or (approval and approval.trainings):
+                envelope = replace(envelope, headers={**envelope.headers, RATIONED: 1})
             if self.policy.evaluation is not None and self.objection_to_use("evaluations"):
                 envelope = replace(envelope, headers={**envelope.headers, NO_EVALUATIONS: 1})
         elif isinstance(message, Evaluation) and site_of(message.worker) is not None:
