@@ -1,7 +1,10 @@
 """A running site follows the files of its own task."""
 
+import pickle
+
 import pytest
 
+import fluffle as fl
 from tests.integration.processes import wait_until
 from tests.site.growing_site import HEADER, TASK, Shop, lines, shop
 from tests.site.training_process.harness import Lab, lab, need_sandbox, task_with
@@ -94,6 +97,13 @@ def test_bad_rows_hold_up_no_good_ones_also_after_a_restart(
     health(shop, bad_rows=None)
     shop.append("a,904,,1\n" * 400)
     health(shop, is_unreadable=True)
+
+
+def test_the_error_for_a_bad_cell_can_travel_to_another_process(shop: Shop) -> None:
+    shop.append("a,900,,1\n")
+    with pytest.raises(fl.UserError, match="the cell is empty") as raised:
+        fl.read_csv(shop.data, target="y", features=["x"])
+    assert str(pickle.loads(pickle.dumps(raised.value))) == str(raised.value)
 
 
 def test_a_reading_that_has_failed_is_repeated(shop: Shop) -> None:

@@ -1,9 +1,9 @@
 """Reads the cells of one column as numbers, categories or names."""
 
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
-from functools import cached_property, partial
+from functools import cached_property
 from typing import Any, NamedTuple, NoReturn, Self
 
 import numpy as np
@@ -35,8 +35,17 @@ _LONG = 20
 class BadCell(UserError):
     """A cell cannot be read."""
 
-    #: Returns the rows of the sheet that have such a cell in this column.
-    rows: Callable[[], NDArray[np.int64]]
+    #: Its column and its row in the sheet. An error may travel to another process, so it holds no
+    #: part of the table.
+    place: int
+    row: int
+
+    def other_rows(self, table: FileTable) -> NDArray[np.int64]:
+        """Returns the table's examples that do not have such a cell in this column."""
+        column = arrow_columns.cells_of(table.sheet.columns[self.place], table.rows)
+        cells = np.array(arrow_columns.texts(column), object)
+        rows: NDArray[np.int64] = table.rows[cells != cells[table.rows == self.row]]
+        return rows
 
 
 class Values(NamedTuple):
@@ -311,14 +320,8 @@ class ColumnReader:
             self._sheet.check_decoded(str(cell), where)
         why = why.replace(ascii(cell_parsing.OWN)[1:-1], "")
         error = BadCell(f"{where}: {why}")
-        error.rows = partial(self._rows_like, row)
+        error.place, error.row = self._place, int(self._rows[row])
         raise error
-
-    def _rows_like(self, row: int) -> NDArray[np.int64]:
-        column = arrow_columns.cells_of(self._sheet.columns[self._place], self._rows)
-        cells = np.array(arrow_columns.texts(column), object)
-        rows: NDArray[np.int64] = self._rows[cells == cells[row]]
-        return rows
 
     def _where(self, row: int) -> str:
         place = self._sheet.place(int(self._rows[row]))

@@ -342,7 +342,7 @@ def _readable_part(table: FileTable, features: Features, file: Path) -> _Part:
             break
         except BadCell as error:
             errors.append(error)
-            table.rows, table.doubts = np.setdiff1d(table.rows, error.rows()), [*doubts]
+            table.rows, table.doubts = error.other_rows(table), [*doubts]
             if len(errors) > _BAD_CELLS or 2 * len(table.rows) < count:
                 raise errors[0] from None
     if bad := count - len(table.rows):
