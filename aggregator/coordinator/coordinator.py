@@ -184,6 +184,11 @@ class Coordinator:
         return self._run.ending[0] == "failed"
 
     @property
+    def rests(self) -> bool:
+        """Whether an endless run waits for new data."""
+        return self.phase == "running" and self.rest.since is not None
+
+    @property
     def has_waited(self) -> bool:
         """Whether a version has waited for clients that were far behind."""
         return self._run.has_waited
@@ -310,8 +315,7 @@ class Coordinator:
         """Handle a broker that may have lost the model. A run that rests misses no deadline, so
         nothing else would publish it again.
         """
-        rests = self.phase == "running" and self.rest.since is not None
-        return [publish(self._run)] if rests else []
+        return [publish(self._run)] if self.rests else []
 
     def on_masks(self, masks: Masks, now: float) -> list[Effect]:
         """Handle the helper's answer to ``Unmask``."""

@@ -113,21 +113,25 @@ def has_spares(run: Run, now: float) -> bool:
 
 def _judge(run: Run, now: float) -> Quorum:
     answered = run.buffer.held.clients
+    usual_s = _usual_s(run)
     if not run.rules.has_grace:
         # A slow worker must not hold up a quorum that the experiment sets.
         is_pool = run.rules.has_rounds and len(run.workers) and not run.experiment.has_own_speeds
-        return Quorum(True, None if is_pool else _wait_for_slow(run, now))
+        return Quorum(True, None if is_pool else _wait_for_slow(run, usual_s, now))
     if has_spares(run, now) and len(answered) >= run.experiment.in_flight:
         return Quorum(is_reached=True)
-    missing = _present(run, run.roster.among_any("new", "working", "asked"), now)
+    missing = _present(run, run.roster.among_any("new", "working", "asked"), usual_s, now)
     there = run.roster.examples(answered)
     others = run.roster.examples(name for name in missing if name not in answered)
     if missing and (there < others or not run.round.has_fresh or _has_queue(run, now)):
         return Quorum(False, _wait_for(missing, _next_change(missing.values())))
-    return Quorum(True, _grace(run, missing, there, now) or _wait_for_slow(run, now))
+    grace = _grace(run, missing, there, usual_s, now)
+    return Quorum(True, grace or _wait_for_slow(run, usual_s, now))
 
 
-def _grace(run: Run, missing: Mapping[str, float], there: float, now: float) -> Wait | None:
+def _grace(
+    run: Run, missing: Mapping[str, float], there: float, usual_s: float, now: float
+) -> Wait | None:
     """Returns the wait that raises the examples per second. there: those that have answered."""
     opened = run.round.opened
     assert opened is not None
@@ -135,7 +139,7 @@ def _grace(run: Run, missing: Mapping[str, float], there: float, now: float) -> 
     # After a queue, a turn is only the last because it has begun last. Without this rule, a third
     # of the updates of a fleet with more clients than machines come too late.
     least_s = 0.0 if run.round.queue_moved_at < opened else 2 * elapsed_s
-    usual_s, new = _usual_s(run), run.roster.among("new")
+    new = run.roster.among("new")
     expected = sorted((_due(run, n, usual_s) - opened, n) for n in missing if n not in new)
     expected = [(due_s, name) for due_s, name in expected if due_s >= elapsed_s]
     count, until, examples = 0, -inf, there
@@ -147,8 +151,8 @@ def _grace(run: Run, missing: Mapping[str, float], there: float, now: float) -> 
     return _wait_for((name for _, name in expected[:count]), until) if until >= now else None
 
 
-def _wait_for_slow(run: Run, now: float) -> Wait | None:
-    until = _present(run, straggler_wait.far_behind(run), now)
+def _wait_for_slow(run: Run, usual_s: float, now: float) -> Wait | None:
+    until = _present(run, straggler_wait.far_behind(run), usual_s, now)
     if not (until and straggler_wait.are_too_many(run, until)):
         return None
     limit = max(max(time, run.roster[name].limit) for name, time in until.items())
@@ -156,10 +160,9 @@ def _wait_for_slow(run: Run, now: float) -> Wait | None:
     return Wait(reason, list(until), _next_change(until.values()), limit)
 
 
-def _present(run: Run, names: Iterable[str], now: float) -> dict[str, float]:
+def _present(run: Run, names: Iterable[str], usual_s: float, now: float) -> dict[str, float]:
     """Returns those of these clients that can still answer, each with the end of its presence."""
     answered = run.buffer.held.clients
-    usual_s = _usual_s(run)
     found = {}
     for name in names:
         client = run.roster[name]

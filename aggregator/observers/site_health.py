@@ -11,8 +11,6 @@ from fluffle.schemas.wire.run_status import SITE_REPORTED_S
 
 _log = logging.getLogger(__name__)
 
-_SILENT = "is silent"
-
 
 class SiteHealth:
     """A client that has never sent a heartbeat is not judged."""
@@ -55,7 +53,8 @@ class SiteHealth:
         now = self._clock()
         for site, event in [*self.heartbeats.items()]:  # displays ask from other threads
             if self.is_silent(site, now):
-                yield from [(site, _SILENT)] if rests else ()
+                if rests:
+                    yield site, "is silent"
             elif event.is_unreadable:
                 yield site, "cannot read its new data, and keeps its earlier rows; its log says why"
             elif count := event.bad_rows:

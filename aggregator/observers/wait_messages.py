@@ -66,7 +66,7 @@ class WaitLog(Observer):
         if not text and (absent := [s for s in self._absent if self._state(s) in _ABSENT]):
             text = f"The run goes on without {self._listed(absent)}."
         hangs = self._hangs(self._coordinator.roster.among("quarantined"))
-        health = self._presence.health.sentences(self._is_resting())
+        health = self._presence.health.sentences(self._coordinator.rests)
         return " ".join(filter(None, (health, text, hangs)))
 
     def tick(self) -> None:
@@ -76,7 +76,7 @@ class WaitLog(Observer):
             _log.warning(self._hangs(new))
         self._quarantined = quarantined
         self._absent = [site for site in self._absent if self._state(site) in _ABSENT]
-        if self._is_resting():
+        if self._coordinator.rests:
             self._since = self._clock()
         waited_s = self._clock() - self._since
         if waited_s >= self._say_after_s:
@@ -91,16 +91,13 @@ class WaitLog(Observer):
             self._say_after_s = self._first_logged_s
             if effect.version and self._coordinator.experiment.residents:
                 self._note_absent(effect)
-        elif isinstance(effect, Publish) and self._is_resting():
+        elif isinstance(effect, Publish) and self._coordinator.rests:
             _log.info(f"version {effect.model.version} is the newest. {RESTS}")
         elif isinstance(effect, Finish) and self._absent and self._was_short:
             _log.warning(
                 f"the last version was made without {self._listed(self._absent)}, so it may fit "
                 "the data there badly"
             )
-
-    def _is_resting(self) -> bool:
-        return self._coordinator.rest.since is not None and self._coordinator.phase == "running"
 
     def _note_absent(self, made: MakeVersion) -> None:
         coordinator = self._coordinator
