@@ -3,5 +3,5 @@ apiVersion: v2
 name: fluffle
 description: Asynchronous, dropout-tolerant federated learning over RabbitMQ
 type: application
-version: 0.10.0
-appVersion: 0.10.0
+version: 0.11.0
+appVersion: 0.11.0
