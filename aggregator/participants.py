@@ -92,6 +92,7 @@ class Participants(Observer):
         self._resumed_from = coordinator.version
         #: The sites that have left the run, and have not trained since.
         self._withdrawn = ledger.withdrawn()
+        self._send_change = {*coordinator.suspects.send_change}
         #: The sites whose report of lost versions is in the log.
         self._logged_losses: set[str] = set()
         self._lost_turns: deque[str] = deque(maxlen=_RECENT_LOSSES)
@@ -101,7 +102,7 @@ class Participants(Observer):
     def tick(self) -> None:
         """See ``Observer``."""
         self.presence.flush()
-        self.presence.health.log_news(rests=self._coordinator.rest.since is not None)
+        self.presence.health.log_news(self._coordinator)
         self._machines.flush_news()
 
     def after(self, effect: Effect) -> None:
@@ -112,6 +113,9 @@ class Participants(Observer):
             self._record_blame(effect)
         elif isinstance(effect, NoteSpeculation):
             _log_speculation(effect)
+        if (sites := self._coordinator.suspects.send_change) != self._send_change:
+            self._send_change = {*sites}
+            self._ledger.record_send_change(sites)
         has_returned = isinstance(effect, MakeVersion) and any(
             record.client in self._withdrawn for record in self._coordinator.buffer.closed
         )

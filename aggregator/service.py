@@ -19,7 +19,7 @@ from fluffle.aggregator.ledger.facts.epsilon import INITIAL_CAVEAT, noise_of
 from fluffle.aggregator.ledger.facts.totals import Traffic
 from fluffle.aggregator.ledger.folder_lock import leading
 from fluffle.aggregator.ledger.provenance import stages_of, write_provenance
-from fluffle.aggregator.ledger.rollback import first_weights
+from fluffle.aggregator.ledger.rollback import check_can_hold, first_weights
 from fluffle.aggregator.ledger.rollback_versions import max_older_versions
 from fluffle.aggregator.ledger.view import read_run_meta
 from fluffle.aggregator.ledger.weights_store import WEIGHTS, StaleLeader
@@ -297,6 +297,8 @@ class AggregatorService:
             # run, by starting an aggregator again.
             self._ended = stands[1]
             return
+        if experiment.experiment.hold and ledger.latest_version() < 1:
+            check_can_hold(self._run)
         initial = first_weights(self._run) if ledger.latest_version() < 0 else None
         stages = stages_of(self.folder, ledger.meta)
         with explain_write_errors(self.folder):

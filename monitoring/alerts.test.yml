@@ -192,6 +192,42 @@ tests:
               summary: site new of lab cannot read new rows
               runbook: docs/monitoring.md#a-site-cannot-read-its-rows
 
+  - name: the rows and the model of one site are healthy, and those of the other are not
+    interval: 1m
+    input_series:
+      - {series: 'fluffle_run_info{instance="a:1", federation="lab", run_id="r"}', values: 1x90}
+      - {series: 'fluffle_site_rows_changed_timestamp_seconds{instance="a:1", site="good"}', values: 0x90}
+      - {series: 'fluffle_site_rows_changed_timestamp_seconds{instance="a:1", site="bad"}', values: -700000x90}
+      - {series: 'fluffle_site_unknown_categories{instance="a:1", site="good"}', values: 2x90}
+      - {series: 'fluffle_site_unknown_categories{instance="a:1", site="bad"}', values: 0x5 9x85}
+      - {series: 'fluffle_site_base_version{instance="a:1", site="good"}', values: 50x90}
+      - {series: 'fluffle_site_base_version{instance="a:1", site="bad"}', values: 50x90}
+      - {series: 'fluffle_site_version_in_use{instance="a:1", site="good"}', values: 48x90}
+      - {series: 'fluffle_site_version_in_use{instance="a:1", site="bad"}', values: 20x90}
+    alert_rule_test:
+      - {eval_time: 30m, alertname: FluffleSiteKeepsAnOldModel}
+      - eval_time: 30m
+        alertname: FluffleSiteHasNoNewRows
+        exp_alerts:
+          - exp_labels: {severity: info, instance: 'a:1', federation: lab, run_id: r, site: bad}
+            exp_annotations:
+              summary: site bad of lab has had no new rows for a week
+              runbook: docs/monitoring.md#a-site-has-no-new-rows
+      - eval_time: 30m
+        alertname: FluffleSiteHasUnknownCategories
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: 'a:1', federation: lab, run_id: r, site: bad}
+            exp_annotations:
+              summary: site bad of lab has new rows with unknown categories
+              runbook: docs/monitoring.md#a-site-has-unknown-categories
+      - eval_time: 80m
+        alertname: FluffleSiteKeepsAnOldModel
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: 'a:1', federation: lab, run_id: r, site: bad}
+            exp_annotations:
+              summary: site bad of lab does not use the new versions
+              runbook: docs/monitoring.md#a-site-keeps-an-old-model
+
   - name: one disk has room for hours, the other for weeks
     interval: 1m
     input_series:

@@ -106,6 +106,35 @@ groups:
           summary: "site {{ $labels.site }} of {{ $labels.federation }} cannot read new rows"
           runbook: docs/monitoring.md#a-site-cannot-read-its-rows
 
+      - alert: FluffleSiteHasNoNewRows
+        expr: >-
+          (time() - fluffle_site_rows_changed_timestamp_seconds > 7 * 86400)
+          * on (instance) group_left (run_id, federation) fluffle_run_info
+        labels: {severity: info}
+        annotations:
+          summary: "site {{ $labels.site }} of {{ $labels.federation }} has had no new rows for a week"
+          runbook: docs/monitoring.md#a-site-has-no-new-rows
+
+      - alert: FluffleSiteHasUnknownCategories
+        expr: >-
+          (delta(fluffle_site_unknown_categories[6h]) > 0)
+          * on (instance) group_left (run_id, federation) fluffle_run_info
+        labels: {severity: warning}
+        annotations:
+          summary: "site {{ $labels.site }} of {{ $labels.federation }} has new rows with unknown categories"
+          runbook: docs/monitoring.md#a-site-has-unknown-categories
+
+      - alert: FluffleSiteKeepsAnOldModel
+        expr: >-
+          (fluffle_site_version_in_use < fluffle_site_base_version - 10
+          or fluffle_site_version_in_use == -1)
+          * on (instance) group_left (run_id, federation) fluffle_run_info
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "site {{ $labels.site }} of {{ $labels.federation }} does not use the new versions"
+          runbook: docs/monitoring.md#a-site-keeps-an-old-model
+
       - alert: FluffleSiteNeverJoined
         expr: >-
           (fluffle_site_updates_counted_total == 0

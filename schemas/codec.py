@@ -111,6 +111,8 @@ def _parts_of(message: Message) -> tuple[dict[str, Any], Tensors | None]:
     fields["run"] = message.run.__dict__
     if (plan := fields.get("plan")) is not None:
         fields["plan"] = plan_fields(plan)
+    if (health := fields.get("health")) is not None:
+        fields["health"] = health.model_dump(exclude_none=True)
     if release := fields.pop("release", None):
         fields[f"{_RELEASE_KEY}{release}, unreadable for 0.9.0"] = 0
     return {"schema": SCHEMA_VERSION, "type": message.type, **fields}, message.payload

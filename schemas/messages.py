@@ -33,6 +33,7 @@ from fluffle.schemas.wire.field_types import (
     Text,
 )
 from fluffle.schemas.wire.headers import EVALUATION_FIELDS, FACTS
+from fluffle.schemas.wire.site_health import SiteHealth
 from fluffle.schemas.wire.task_headers import RunTask
 from fluffle.schemas.wire.update_facts import UpdateFacts, UpdateOrigin, from_json, to_json
 
@@ -371,10 +372,8 @@ class Event(Message):
     reason: Text | None = None
     version: Count | None = None
     data_edition: Count | None = None
-    #: With a heartbeat: how many rows the site leaves out because it cannot read a cell, and
-    #: whether it keeps its earlier rows because it cannot read the new ones at all.
-    bad_rows: Count | None = None
-    is_unreadable: bool | None = None
+    #: Only with a heartbeat.
+    health: SiteHealth | None = None
 
 
 class Rejection(Message):

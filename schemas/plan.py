@@ -21,7 +21,7 @@ from fluffle.schemas.wire.task_headers import RunTask
 class Plan(PlanTable):
     """How clients train a model: the part of an experiment that is sent with the model."""
 
-    newer = ("averaged_updates", "dp_sgd", "endless", "scheduled_rate")
+    newer = ("averaged_updates", "dp_sgd", "endless", "hold", "scheduled_rate")
 
     seed: int = Field(ge=0, lt=2**32)
     sends: Literal["delta", "weights"]
@@ -57,6 +57,8 @@ class Plan(PlanTable):
     extras: Literal[True] | None = None
     #: Whether the run has no last version.
     endless: Literal[True] | None = None
+    #: Whether sites must use this version, and need not train it.
+    hold: Literal[True] | None = None
     #: Has no effect. The models in stored checkpoints and on a broker may have it.
     scheduled_rate: Literal[True] | None = None
 
@@ -192,6 +194,7 @@ class Plan(PlanTable):
             asks=asks,
             extras=extras or None,
             endless=experiment.experiment.is_endless or None,
+            hold=experiment.experiment.hold or None,
             update=experiment.update_steps or None,
             bits=experiment.bits,
             weights=experiment.weights,

@@ -97,6 +97,9 @@ class ExperimentTable(Table):
     min_delta: Annotated[NonNegative, MayChange()] = 0.0
     #: Stop after this time, in minutes.
     max_minutes: Annotated[Positive | None, MayChange()] = None
+    #: Hold an endless run at its newest version. Sites without a policy then use this version, even
+    #: if they find it worse than their model. Default: false.
+    hold: Annotated[bool | None, MayChange()] = None
 
     @property
     def is_endless(self) -> bool:

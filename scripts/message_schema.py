@@ -13,6 +13,7 @@ from fluffle.schemas.tensors import DTYPES, NAME
 
 RECEIVED: tuple[type[Message], ...] = (GlobalModel, Rejection)
 SENT: tuple[type[Message], ...] = (ClientUpdate, ClientFailed, Event)
+_PARTS = ("RunStamp", "SiteHealth")
 #: The codec writes these keys in place of a model's field ``tensors``.
 _SHAPE = {"type": "array", "items": {"type": "integer", "minimum": 0}, "maxItems": MAX_RANK}
 _ENTRY = [{"type": "string", "pattern": f"^{NAME.pattern}$"}, {"enum": [*DTYPES]}, _SHAPE]
@@ -44,7 +45,7 @@ def text() -> str:
         "$schema": _Generator.schema_dialect,
         "title": "The messages between Fluffle's aggregator and a client (docs/protocol.md)",
         "anyOf": [{"$ref": f"#/$defs/{name}"} for name in definitions],
-        "$defs": definitions | {"RunStamp": _without_prose(found["RunStamp"])},
+        "$defs": definitions | {name: _without_prose(found[name]) for name in _PARTS},
     }
     return json.dumps(schema, indent=1) + "\n"
 

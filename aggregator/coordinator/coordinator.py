@@ -151,6 +151,7 @@ class Coordinator:
         self.turns = state.turns
         self.roster = state.roster
         self.rest = state.rest
+        self.suspects = state.suspects
         self.admission = state.admission
         self.liveness = state.liveness
         self.workers = state.workers

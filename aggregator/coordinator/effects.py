@@ -325,6 +325,8 @@ class ResumeState:
     #: As in the last ``RecordNewData``.
     editions: dict[str, int] = field(default_factory=dict)
     compared_from: int = 0
+    #: As in ``Suspects``.
+    send_change: frozenset[str] = frozenset()
     #: For each site that shares metrics: its newest metrics, by version.
     site_results: dict[str, dict[int, dict[str, float]]] = field(default_factory=dict)
     #: The bins that came with these metrics, by site and version.

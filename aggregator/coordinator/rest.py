@@ -6,7 +6,8 @@ when the model no longer moves in one direction. The run then publishes its newe
 the answers in the buffer, and makes no further version. So the sites are idle.
 
 It goes on when a site has new data, or is new itself. A client that names no edition of its data
-cannot say so while it is idle. With such a client, a rest lasts only ``LOOK_S``.
+cannot say so while it is idle. With such a client, a rest lasts only ``LOOK_S``. With
+``experiment.hold``, the run rests from its start, and nothing ends this rest.
 """
 
 from math import fsum, inf
@@ -19,6 +20,7 @@ from fluffle.aggregator.coordinator.timers import Timers
 from fluffle.aggregator.strategies.arithmetic.summation import Sum
 from fluffle.aggregator.strategies.arithmetic.trajectory import sample
 from fluffle.schemas import Tensors
+from fluffle.schemas.settings import ExperimentTable
 
 PATIENCE = 5
 #: The same if no site reports its loss.
@@ -31,12 +33,13 @@ LOOK_S = 900.0
 class Rest:
     """Follows the progress since the last change of the data. A restart ends a rest."""
 
-    def __init__(self, is_allowed: bool, roster: Roster, timers: Timers) -> None:
-        self._is_allowed = is_allowed
+    def __init__(self, table: ExperimentTable, roster: Roster, timers: Timers) -> None:
+        self._is_allowed = table.is_endless
+        self.is_held = bool(table.hold)
         self._roster = roster
         self._timers = timers
         #: When the present rest has begun; None while the run learns.
-        self.since: float | None = None
+        self.since: float | None = 0.0 if self.is_held else None
         #: For each site that has counted: whether it tells of new data, and its trainings since the
         #: loss has last fallen.
         self._tells: dict[str, bool] = {}
@@ -52,7 +55,9 @@ class Rest:
     @property
     def until(self) -> float:
         """The time at which the present rest ends by itself."""
-        return inf if self.since is None or all(self._tells.values()) else self.since + LOOK_S
+        if self.since is None or self.is_held or all(self._tells.values()):
+            return inf
+        return self.since + LOOK_S
 
     def goes_on(self, now: float) -> bool:
         """Returns whether the run rests now."""
@@ -62,6 +67,8 @@ class Rest:
 
     def end(self, now: float) -> None:
         """Learn again, because some data are new."""
+        if self.is_held:
+            return
         if self.since is not None:
             self._timers.restart_deadline(now)
         self.since = None

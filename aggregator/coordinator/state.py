@@ -19,6 +19,7 @@ from fluffle.aggregator.coordinator.hang_detection import HangDetector
 from fluffle.aggregator.coordinator.liveness import LivenessTracker
 from fluffle.aggregator.coordinator.rest import Rest
 from fluffle.aggregator.coordinator.site_metric_means import SiteMeans
+from fluffle.aggregator.coordinator.suspects import Suspects
 from fluffle.aggregator.coordinator.timers import Timers
 from fluffle.aggregator.coordinator.turns import Turns
 from fluffle.aggregator.coordinator.version_decision import DecisionRules, Wait
@@ -192,7 +193,8 @@ class Run:
         turns_class = CohortTurns if experiment.participation.mode == "cohort" else ConcurrentTurns
         self.turns: Turns = turns_class(experiment, stamp, checkpoint, plan, selector)
         self.roster = self.turns.roster
-        self.rest = Rest(experiment.experiment.is_endless, self.roster, self.timers)
+        self.rest = Rest(experiment.experiment, self.roster, self.timers)
+        self.suspects = Suspects(checkpoint.send_change & {*experiment.residents})
         self.admission = UpdateAdmission(
             experiment,
             stamp,

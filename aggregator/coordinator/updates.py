@@ -36,6 +36,8 @@ def handle(run: Run, update: ClientUpdate, now: float) -> Iterator[Effect]:
         yield from _reject_first_outlier(run, update)
     if is_site(update.client):
         run.rest.count(record, run.admission.changes.is_new_in(record), now)
+        if not run.rules.is_masked:
+            run.suspects.count(update, record, run.buffer.model)
         yield from run.admission.changes.count(record, run.version + 1)
     yield Hold(update.update_id)
     run.dispatcher.counted(update)

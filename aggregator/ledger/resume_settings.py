@@ -83,6 +83,8 @@ def with_original_defaults(
         if task.columns != began_with:
             _log.info("this run still scales its columns as at its start")
         task = task.with_columns(began_with)
+    if task.encoding and stored.task.encoding:
+        task = task.model_copy(update={"encoding": stored.task.encoding})
     table = aggregation_as_begun(experiment, stored, is_earlier)
     for key, value in table:
         if value != getattr(experiment.aggregation, key, type(table).model_fields[key].default):

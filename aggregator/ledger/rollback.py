@@ -25,6 +25,7 @@ from fluffle.base.errors import printable
 from fluffle.base.output_files import explain_os_errors
 from fluffle.schemas import Tensors, UserError
 from fluffle.schemas.tables.columns import Columns, columns_from_json, columns_to_json
+from fluffle.schemas.tables.task_and_partition import TaskTable
 from fluffle.schemas.tensors import model_groups
 
 _log = logging.getLogger(__name__)
@@ -32,6 +33,7 @@ _log = logging.getLogger(__name__)
 #: The folder in the new run's folder.
 ROLLBACK = "rollback"
 _COLUMNS = "columns.json"
+_ENCODING = "encoding.json"
 _ORIGIN = "origin.json"
 
 
@@ -78,6 +80,8 @@ def prepare_rollback(ledger: LedgerReader, version: int, before_sites: list[str]
         )
         if columns := ledger.experiment.task.columns:
             replace_file(to / ROLLBACK / _COLUMNS, columns_to_json(columns))
+        if encoding := ledger.experiment.task.encoding:
+            replace_file(to / ROLLBACK / _ENCODING, encoding)
         replace_file(to / ROLLBACK / _ORIGIN, origin.model_dump_json(indent=1) + "\n")
 
 
@@ -103,6 +107,24 @@ def first_columns(folder: Path) -> Columns:
         return columns_from_json(file.read_bytes()) if file.exists() else ()
     except OSError, ValidationError:
         raise UserError(f"{file} is damaged. Run fluffle rollback again.") from None
+
+
+def first_encoding(folder: Path) -> str | None:
+    """Returns the ``task.encoding`` that a rollback's weights expect."""
+    file = folder / ROLLBACK / _ENCODING
+    try:
+        return TaskTable(encoding=file.read_text("utf-8")).encoding if file.exists() else None
+    except OSError, ValueError:
+        raise UserError(f"{file} is damaged. Run fluffle rollback again.") from None
+
+
+def check_can_hold(run: RunContext) -> None:
+    """For a run without a trained version. Raises: UserError if version 0 has learnt nothing."""
+    if run.initial is None and origin_of(run.folder) is None:
+        raise UserError(
+            f"experiment.hold would give the sites an untrained model, because {run.folder} has "
+            "learnt nothing yet. Remove the key, or make this folder with fluffle rollback."
+        )
 
 
 def first_weights(run: RunContext) -> Tensors | None:

@@ -375,6 +375,11 @@ class Ledger(RunEntry):
             if (best := self.best()) is not None and best[0] < new.compared_from:
                 self._db.execute("DELETE FROM meta WHERE key = 'best'")
 
+    def record_send_change(self, sites: Collection[str]) -> None:
+        """Record the sites that seem to send the change of their weights."""
+        with self._transaction():
+            self._set(send_change=" ".join(sorted(sites)))
+
     def reason_rejected(self, message_id: str, message_sha256: Callable[[], str]) -> str | None:
         """If this message was rejected before, returns the reason; otherwise None. The message's
         hash is computed only if it is needed.

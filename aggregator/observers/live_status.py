@@ -24,6 +24,7 @@ from fluffle.broker import AggregatorPort
 from fluffle.schemas import Experiment
 from fluffle.schemas.wire.run_status import (
     LIVE,
+    MAX_HEALTH,
     MAX_NAMED,
     OpenTurn,
     Participant,
@@ -149,6 +150,8 @@ class StatusObserver(Observer):
             missing_evaluator=self.evaluator.sentence() if self._run.clock == "real" else "",
             failed_evaluations=presence.failed_evaluations.sentence()[:400],
             rests=coordinator.rest.since is not None,
+            is_held=coordinator.rest.is_held,
+            health=presence.health.worst(MAX_HEALTH),
             busy=self.troubles.busy,
             slow_link=self._slow_link()[:400],
         )

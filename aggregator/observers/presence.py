@@ -10,7 +10,7 @@ from collections.abc import Callable, Container, Mapping
 from itertools import islice
 
 from fluffle.aggregator.ledger.facts.failed_evaluations import FailedEvaluations
-from fluffle.aggregator.observers.site_health import SiteHealth
+from fluffle.aggregator.observers.site_health import HealthWatch
 from fluffle.aggregator.observers.slow_links import SlowLinks
 from fluffle.schemas import Event
 from fluffle.schemas.codec import one_line
@@ -67,7 +67,7 @@ class Presence:
         #: For each present worker that has named it: the device on which it trains.
         self.trained_on: dict[str, str] = {}
         self._transfers: dict[str, tuple[TransferProgress, float]] = {}
-        self.health = SiteHealth(clock)
+        self.health = HealthWatch(clock)
         self.slow_links = SlowLinks(MAX_REMEMBERED)
         self._since = clock()
         #: The number of workers that receive turns, according to the broker; None if unknown.

@@ -1,33 +1,38 @@
-"""Knows from their heartbeats which sites of an endless run are there, and can read their data.
+"""Knows which sites are there, how their data are, and whose updates harm the model.
 
-A run that rests asks nothing of its sites, so nothing else would show that one has died.
+A run that rests asks nothing of its sites, so only their heartbeats show that one has died.
 """
 
 import logging
 from collections.abc import Callable, Iterator
 
+from fluffle.aggregator.coordinator.coordinator import Coordinator
 from fluffle.schemas import Event
 from fluffle.schemas.wire.run_status import SITE_REPORTED_S
+from fluffle.schemas.wire.site_health import SiteHealth
 
 _log = logging.getLogger(__name__)
 
 
-class SiteHealth:
-    """A client that has never sent a heartbeat is not judged."""
+class HealthWatch:
+    """A client that has never sent a heartbeat is never called silent."""
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
-        #: The newest heartbeat of each site that has not left.
-        self.heartbeats: dict[str, Event] = {}
+        #: From the newest heartbeat of each site that has not left. Displays read it in other
+        #: threads, so it is replaced when its keys change.
+        self.of_sites: dict[str, SiteHealth] = {}
         self._heard_at: dict[str, float] = {}
         self._logged: set[tuple[str, str]] = set()
 
     def hear(self, event: Event) -> None:
         """Note an event that a site has sent about itself."""
         if event.kind == "heartbeat":
-            self.heartbeats[event.worker] = event
+            self.of_sites = self.of_sites | {event.worker: event.health or SiteHealth()}
         elif event.kind == "left":
-            self.heartbeats.pop(event.worker, None)
+            self.of_sites = {
+                site: one for site, one in self.of_sites.items() if site != event.worker
+            }
         self.saw(event.worker)
 
     def saw(self, site: str) -> None:
@@ -36,27 +41,43 @@ class SiteHealth:
 
     def is_silent(self, site: str, now: float) -> bool:
         """Returns whether the site's heartbeats have ended."""
-        return site in self.heartbeats and now > self._heard_at.get(site, now) + SITE_REPORTED_S
+        return site in self.of_sites and now > self._heard_at.get(site, now) + SITE_REPORTED_S
 
-    def sentences(self, rests: bool) -> str:
-        """Returns what the status says. rests: whether no version shows who is missing."""
-        return " ".join(f"{site} {trouble}." for site, trouble in self._troubles(rests))
+    def worst(self, most: int) -> dict[str, SiteHealth]:
+        """Returns the health of so many sites that tell it, those with a trouble first."""
+        told = [(site, one) for site, one in self.of_sites.items() if one != SiteHealth()]
+        return dict(sorted(told, key=lambda pair: (not _trouble_of(pair[1]), pair[0]))[:most])
 
-    def log_news(self, rests: bool) -> None:
+    def sentences(self, coordinator: Coordinator) -> str:
+        """Returns what the status says."""
+        return " ".join(f"{site} {trouble}." for site, trouble in self._troubles(coordinator))
+
+    def log_news(self, coordinator: Coordinator) -> None:
         """Log each trouble when it begins or changes."""
-        troubles = {*self._troubles(rests)}
+        troubles = {*self._troubles(coordinator)}
         for site, trouble in sorted(troubles - self._logged):
-            _log.warning(f"{site} {trouble}", extra={"kind": f"health of {site}", "every_s": 600.0})
+            kind = f"health of {site}: {trouble.partition(' ')[0]}"
+            _log.warning(f"{site} {trouble}", extra={"kind": kind, "every_s": 600.0})
         self._logged = troubles
 
-    def _troubles(self, rests: bool) -> Iterator[tuple[str, str]]:
+    def _troubles(self, coordinator: Coordinator) -> Iterator[tuple[str, str]]:
+        yield from sorted(coordinator.suspects.found.items())
         now = self._clock()
-        for site, event in [*self.heartbeats.items()]:  # displays ask from other threads
+        for site, health in self.of_sites.items():
             if self.is_silent(site, now):
-                if rests:
+                if coordinator.rests:  # otherwise, each version shows who is missing
                     yield site, "is silent"
-            elif event.is_unreadable:
-                yield site, "cannot read its new data, and keeps its earlier rows; its log says why"
-            elif count := event.bad_rows:
-                rows = "1 row" if count == 1 else f"{count:,} rows"
-                yield site, f"leaves out {rows} that it cannot read; its log names the first"
+            elif trouble := _trouble_of(health):
+                yield site, trouble
+
+
+def _trouble_of(health: SiteHealth) -> str:
+    if health.is_unreadable:
+        return "cannot read its new data, and keeps its earlier rows; its log says why"
+    if count := health.bad_rows:
+        rows = "1 row" if count == 1 else f"{count:,} rows"
+        return f"leaves out {rows} that it cannot read; its log names the first"
+    if count := health.unknown_categories:
+        cells = "1 cell" if count == 1 else f"{count:,} cells"
+        return f"has {cells} with a category that the model does not know; its log names it"
+    return ""

@@ -15,7 +15,7 @@ from fluffle.aggregator.observers.presence import Presence
 from fluffle.aggregator.run_context import RunContext
 from fluffle.base.durations import human_seconds
 from fluffle.schemas.wire.field_types import is_site
-from fluffle.schemas.wire.run_status import RESTS
+from fluffle.schemas.wire.run_status import HELD, RESTS
 
 _log = logging.getLogger(__name__)
 
@@ -66,7 +66,7 @@ class WaitLog(Observer):
         if not text and (absent := [s for s in self._absent if self._state(s) in _ABSENT]):
             text = f"The run goes on without {self._listed(absent)}."
         hangs = self._hangs(self._coordinator.roster.among("quarantined"))
-        health = self._presence.health.sentences(self._coordinator.rests)
+        health = self._presence.health.sentences(self._coordinator)
         return " ".join(filter(None, (health, text, hangs)))
 
     def tick(self) -> None:
@@ -92,7 +92,8 @@ class WaitLog(Observer):
             if effect.version and self._coordinator.experiment.residents:
                 self._note_absent(effect)
         elif isinstance(effect, Publish) and self._coordinator.rests:
-            _log.info(f"version {effect.model.version} is the newest. {RESTS}")
+            why = HELD if self._coordinator.rest.is_held else RESTS
+            _log.info(f"version {effect.model.version} is the newest. {why}")
         elif isinstance(effect, Finish) and self._absent and self._was_short:
             _log.warning(
                 f"the last version was made without {self._listed(self._absent)}, so it may fit "

@@ -18,7 +18,11 @@ from fluffle.schemas.consistency.dp_sgd import check_dp_sgd
 from fluffle.schemas.consistency.privacy import check_privacy
 from fluffle.schemas.consistency.secure_aggregation import check_secure
 from fluffle.schemas.consistency.selection_and_trigger import check_decisions, check_names
-from fluffle.schemas.consistency.sites import check_endless, check_sites
+from fluffle.schemas.consistency.sites import (
+    check_endless,
+    check_recent_rows_and_encoding,
+    check_sites,
+)
 from fluffle.schemas.consistency.submodels import check_lora_ranks
 from fluffle.schemas.settings import Settings
 from fluffle.schemas.table_base import NoEffect, Table, check_idle_keys
@@ -34,6 +38,7 @@ def check_consistent(experiment: Settings, *, stored: bool) -> None:
         _check_sizes(experiment)
         _check_names(experiment)
         check_endless(experiment)
+        check_recent_rows_and_encoding(experiment)
     check_dp_sgd(experiment)
     check_lora_ranks(experiment)
     _check_allow_list(experiment)

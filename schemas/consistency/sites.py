@@ -11,6 +11,8 @@ from fluffle.schemas.tables.participation import SITE_NAME
 def check_endless(experiment: Settings) -> None:
     """Raises: ValueError if the run has something that cannot go on for ever."""
     if not experiment.experiment.is_endless:
+        if experiment.experiment.hold:
+            raise ValueError("experiment.hold needs experiment.versions = 'endless'")
         return
     obstacles = {
         "only the data of sites can change: name them in participation.residents, and set "
@@ -26,6 +28,27 @@ def check_endless(experiment: Settings) -> None:
     for obstacle, applies in obstacles.items():
         if applies:
             raise ValueError(f"experiment.versions is 'endless', but {obstacle}, or give a number")
+
+
+def check_recent_rows_and_encoding(experiment: Settings) -> None:
+    """Raises: ValueError if ``task.window`` or ``task.encoding`` cannot work in this run."""
+    task = experiment.task
+    obstacles = {
+        "is only for sites: name them in participation.residents, and set task.clients = 0": (
+            task.clients or not experiment.residents
+        ),
+        "needs a task that reads the data: set task.name": task.is_absent,
+        "is not for a study's table: remove task.columns": task.columns,
+        "would let one row change how others are used, which a privacy budget forbids": (
+            experiment.may_have_epsilon
+        ),
+        "needs a user on the broker for each site: set participation.identity = 'broker'": (
+            task.encoding and not experiment.has_letters
+        ),
+    }
+    for obstacle, applies in obstacles.items() if task.needs_trust else ():
+        if applies:
+            raise ValueError(f"{task.needs_trust} {obstacle}")
 
 
 def check_sites(experiment: Settings) -> None:

@@ -1,11 +1,14 @@
 """How the columns of a table become a model's inputs. An encoding is only data."""
 
-from typing import Annotated, Literal, Self
+from typing import Annotated, Any, Literal, Self
 
-from pydantic import BaseModel, Field, FiniteFloat, model_validator
+from pydantic import BaseModel, Field, FiniteFloat, TypeAdapter, model_validator
 
 #: The readers' arguments whose values can come from the training examples.
 Argument = Literal["categories", "fill", "mark_missing", "standardize"]
+#: The values of these arguments, by the name of their column.
+LearntValues = dict[str, dict[Argument, Any]]
+LEARNT_VALUES = TypeAdapter(LearntValues)
 #: The largest number of categories in a column.
 MAX_CATEGORIES = 1000
 #: The ending of the file beside a model, as in ``model.encoding.json``.

@@ -100,8 +100,8 @@ class AggregationTable(Table):
     keep_versions: int = Field(3, ge=1)
     #: Also keep the weights of older versions, for ``fluffle rollback``. The gaps between them grow
     #: with their age: at version 1,000, they include 996, 992, 976, 960, 896, 768 and 512. The
-    #: versions from just before the newest sites joined are kept too. Default: true if the run has
-    #: sites.
+    #: versions from just before the newest sites joined are kept too, and in an endless run those
+    #: from just before the last changes of the data. Default: true if the run has sites.
     keep_older: Annotated[bool | None, MayChange()] = None
     #: Archive every counted update, so that ``fluffle verify --replay`` can recompute all versions.
     #: Each update takes as much disk space as the model.

@@ -3,8 +3,11 @@
 from collections.abc import Iterable
 from typing import Annotated, Literal, Self
 
-from pydantic import BeforeValidator, Field, model_validator
+from pydantic import AfterValidator, BeforeValidator, Field, ValidationError, model_validator
 
+from fluffle.base.durations import seconds_of
+from fluffle.base.errors import UserError
+from fluffle.schemas.metadata.table_encoding import LEARNT_VALUES, LearntValues
 from fluffle.schemas.table_base import (
     KeywordArguments,
     MayChange,
@@ -14,7 +17,7 @@ from fluffle.schemas.table_base import (
     PlanTable,
     Positive,
 )
-from fluffle.schemas.tables.columns import Columns, DeclaredColumn
+from fluffle.schemas.tables.columns import MAX_BYTES, Columns, DeclaredColumn
 
 _Number = Annotated[int, Field(ge=1, le=2**31)]
 #: The default share of training examples for validation.
@@ -33,6 +36,26 @@ NO_FOLD = "none"
 VALIDATORS = "task.validators"
 #: Lists in messages must be short.
 MAX_VALIDATORS = 64
+#: ``task.encoding`` before the sites have been asked.
+OF_SITES = "sites"
+
+
+def _checked_window(window: int | str | None) -> int | str | None:
+    try:
+        if window is not None:
+            seconds_of(window)
+    except UserError:
+        raise ValueError('must be a number of rows, or a duration such as "12h" or "30d"') from None
+    return window
+
+
+def _checked_encoding(text: str) -> str:
+    try:
+        if text != OF_SITES:
+            LEARNT_VALUES.validate_json(text)
+    except ValidationError:
+        raise ValueError(f'must be "{OF_SITES}"') from None
+    return text
 
 
 def _as_names(given: object) -> object:
@@ -64,6 +87,8 @@ class TaskTable(PlanTable):
         "validators",
         "threshold",
         "final_model",
+        "window",
+        "encoding",
     )
 
     #: A task that comes with Fluffle, or FILE.py:Class beside the experiment file. "none": the
@@ -125,6 +150,14 @@ class TaskTable(PlanTable):
     #: The predicted risk of class 1 from which an example counts as positive. fluffle study table
     #: gives the sensitivity and the specificity at this risk. The task's metrics do not use it.
     threshold: float | None = Field(None, gt=0, lt=1)
+    #: Sites without a policy use only their recent rows: so many, or those of a duration such as
+    #: "30d" before their newest row. The task must divide its data with split(). Default: all rows.
+    window: Annotated[int | str | None, AfterValidator(_checked_window), MayChange()] = None
+    #: "sites": before a run, sites without a policy are asked for the categories, means and
+    #: deviations that the task's reader lacks. The run then keeps these values here, as JSON.
+    encoding: (
+        Annotated[str, Field(max_length=MAX_BYTES), AfterValidator(_checked_encoding)] | None
+    ) = None
 
     @model_validator(mode="after")
     def _has_this_fold(self) -> Self:
@@ -152,6 +185,17 @@ class TaskTable(PlanTable):
     def fold_number(self) -> int:
         """The fold that the run holds out; -1 if it trains a final model."""
         return -1 if isinstance(self.fold, str) else self.fold or 0
+
+    @property
+    def learnt_values(self) -> LearntValues:
+        """The values that the sites have given for ``encoding``."""
+        text = self.encoding or OF_SITES
+        return {} if text == OF_SITES else LEARNT_VALUES.validate_json(text)
+
+    @property
+    def needs_trust(self) -> str:
+        """A key by which the centre chooses a site's rows or inputs; "" if none is set."""
+        return "task.window" if self.window else "task.encoding" if self.encoding else ""
 
     def with_columns(self, columns: Iterable[DeclaredColumn]) -> Self:
         """Returns the table with other declared columns."""

@@ -9,10 +9,13 @@ from typing import Annotated
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
 from fluffle.schemas.wire.field_types import Count, Metrics, Seconds
+from fluffle.schemas.wire.site_health import SiteHealth
 
 #: A snapshot names at most this many turns, and at most this many workers. The other turns and
 #: workers are only counted.
 MAX_NAMED = 20
+#: It has the health of at most this many sites, those with a trouble first.
+MAX_HEALTH = 100
 #: The file with the newest snapshot, in a run's folder.
 LIVE = "live.json"
 #: The largest size of a snapshot.
@@ -21,6 +24,8 @@ MAX_BYTES = 64 * 1024
 RESTS = (
     "The run rests, because it has learnt the present data. It goes on when a site has new data."
 )
+#: What they say with ``experiment.hold``.
+HELD = "The run is held at its newest version. To let it learn, remove experiment.hold."
 #: A site reports its work every few seconds. The work is taken to go on for this time.
 SITE_REPORTED_S = 30.0
 
@@ -136,6 +141,10 @@ class RunStatus(_Part):
     failed_evaluations: _Text = ""
     #: Whether an endless run rests, because no site has new data.
     rests: bool = False
+    #: Whether it rests because of ``experiment.hold``.
+    is_held: bool = False
+    #: What the sites of an endless run have last said, by their names.
+    health: dict[_Text, SiteHealth] = Field(default_factory=dict, max_length=MAX_HEALTH)
     #: Who spends most of its time on transfers, and the key that helps.
     slow_link: _Text = ""
     #: The share of the recent time that the leader has spent on each stage of its work.

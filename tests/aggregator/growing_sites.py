@@ -31,6 +31,15 @@ class Shop:
     #: Changes the fields of the site's updates.
     fault: Callable[[dict[str, Any]], None] = lambda fields: None
 
+    #: The version and the weights that the site's programs use.
+    in_use: tuple[int, Array] | None = None
+
+    def judge(self, version: int, weights: Array) -> int:
+        """Uses the version unless it is worse by 5 %, and returns the one in use."""
+        if self.in_use is None or self.loss(weights) <= 1.05 * self.loss(self.in_use[1]):
+            self.in_use = version, weights
+        return self.in_use[0]
+
     def loss(self, weights: Array) -> float:
         both = np.append(weights, -1)
         return float(both @ self.xx @ both / self.rows)
@@ -53,6 +62,7 @@ class GrowingSites(SiteFederation):
     ) -> None:
         self.shops = {f"shop-{number}": Shop() for number in range(sites)}
         self.shares = False
+        self.judges = False
         self._rng = np.random.default_rng(0)
         self._noise = noise
         self._tells = False
@@ -88,12 +98,12 @@ class GrowingSites(SiteFederation):
             )
             self.settle()
 
-    def excess(self) -> float:
-        """The model's error on all rows, as a multiple of that of a central fit."""
+    def excess(self, weights: Array | None = None) -> float:
+        """A model's error on all rows, as a multiple of that of a central fit."""
         shops = self.shops.values()
         pooled = Shop(sum(shop.xx for shop in shops), sum(shop.rows for shop in shops))
         central = np.linalg.solve(pooled.xx[:-1, :-1], pooled.xx[:-1, -1])
-        return pooled.loss(self.weights) / pooled.loss(central)
+        return pooled.loss(self.weights if weights is None else weights) / pooled.loss(central)
 
     def round(self) -> bool:
         """Each site trains the newest model, unless it has already. Returns whether any has."""
@@ -116,6 +126,8 @@ class GrowingSites(SiteFederation):
                 )
                 self.worker.submit(Envelope.of(result))
             fields = both | {"examples": shop.rows, "delta": shop.delta(weights)}
+            if self.judges:
+                fields["version_in_use"] = shop.judge(model.version, weights)
             shop.fault(fields)
             sent = fields.pop("delta") + (weights if self.sends == "weights" else 0)
             update = ClientUpdate(

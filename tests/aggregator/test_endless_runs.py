@@ -1,6 +1,7 @@
 """An endless run rests without new data, and its folder stops growing."""
 
 import json
+import re
 import shutil
 import sqlite3
 from contextlib import closing
@@ -16,14 +17,19 @@ from fluffle.aggregator.ledger import pruning
 from fluffle.aggregator.ledger.facts.history import history
 from fluffle.aggregator.ledger.facts.sites import first_versions
 from fluffle.aggregator.ledger.rollback import kept_versions
+from fluffle.aggregator.ledger.rollback_versions import log_spaced_versions
 from fluffle.aggregator.ledger.summary import summarise
 from fluffle.aggregator.ledger.view import read_run_facts
 from fluffle.aggregator.verify import verify
 from fluffle.broker import Envelope
 from fluffle.commands.status import folder_status
 from fluffle.runner.current_model import update_current
-from fluffle.schemas import Event, Experiment
+from fluffle.schemas import Event, Experiment, UserError
+from fluffle.schemas.wire.site_health import SiteHealth
 from tests.aggregator.growing_sites import SLOPES, WEIGHTS, GrowingSites
+from tests.aggregator.ledger.rollback_command import rollback
+from tests.aggregator.scripted_sites import SiteFederation
+from tests.cli import says
 
 DAY_S = 86_400.0
 SITES = {"task": {"clients": 0}, "participation": {"residents": ["north", "south"]}}
@@ -46,6 +52,21 @@ def test_the_key_is_stored_as_it_was_written() -> None:
 def test_what_cannot_go_on_for_ever_is_refused(tables: dict[str, Any], said: str) -> None:
     with pytest.raises(ValidationError, match=said):
         Experiment(experiment={"versions": "endless"}, **tables)
+
+
+@pytest.mark.parametrize(
+    ("tables", "said"),
+    [
+        ({"task": {"window": 100}}, "task.window is only for sites"),
+        ({"task": {"window": "a month"}}, "a duration such as"),
+        ({"task": {"window": 0}}, "a number of rows"),
+        ({"task": {"encoding": "all"}}, 'must be "sites"'),
+        (SITES | {"experiment": {"hold": True}}, "hold needs experiment.versions = 'endless'"),
+    ],
+)
+def test_keys_for_months_are_refused_where_they_cannot_work(tables: Any, said: str) -> None:
+    with pytest.raises(ValidationError, match=said):
+        Experiment(**tables)
 
 
 @pytest.mark.parametrize(
@@ -160,7 +181,9 @@ def test_the_status_names_sites_that_are_silent_or_cannot_read(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     def beat(name: str, **health: Any) -> None:
-        event = Event(run=run.coordinator.run, kind="heartbeat", worker=name, **health)
+        event = Event(
+            run=run.coordinator.run, kind="heartbeat", worker=name, health=SiteHealth(**health)
+        )
         run.worker.emit(Envelope.of(event))
         run.settle()
 
@@ -170,12 +193,54 @@ def test_the_status_names_sites_that_are_silent_or_cannot_read(
     run.wait(40)
     beat("shop-1", bad_rows=1200)
     beat("shop-2", is_unreadable=True)
-    beat("shop-3")
-    while "shop-2" not in (waits := folder_status(tmp_path)["waits"]):
+    beat("shop-3", rows=70, version_in_use=3)
+    beat("shop-4", unknown_categories=1)
+    while "shop-4" not in (waits := folder_status(tmp_path)["waits"]):
         run.settle()  # the leader writes its state once in a real second
     for said in ("shop-0 is silent", "shop-1 leaves out 1,200 rows", "shop-2 cannot read its new"):
         assert (said in waits, caplog.text.count(said)) == (True, 1)
-    assert not {"shop-3", "shop-4"} & {*waits.split()}
+    assert "shop-4 has 1 cell with a category" in waits
+    assert "shop-3" not in waits
+    assert re.search(r"shop-3 +70 +– +– +– +3", says("status", tmp_path))
+
+
+def test_a_held_run_makes_no_version_until_the_key_is_removed(tmp_path: Path) -> None:
+    def restart(hold: bool) -> None:
+        table = run.experiment.experiment.model_copy(update={"hold": hold})
+        run.experiment = run.experiment.model_copy(update={"experiment": table})
+        run.restart()
+        run.append("shop-0", 5000, -SLOPES)
+        run.learn(20)
+        run.wait(DAY_S)
+
+    run = GrowingSites(tmp_path, 3)
+    run.learn()
+    held = run.coordinator.version
+    restart(hold=True)
+    assert (run.coordinator.version, run.port.latest_model().model().plan.hold) == (held, True)
+    restart(hold=False)
+    assert run.coordinator.version > held
+
+
+def test_an_untrained_model_cannot_be_held(tmp_path: Path) -> None:
+    with pytest.raises(UserError, match="would give the sites an untrained model"):
+        SiteFederation(tmp_path, ["a"], None, experiment={"versions": "endless", "hold": True})
+
+
+def test_the_versions_before_new_rows_stay_for_a_rollback_to_a_time(tmp_path: Path) -> None:
+    run = GrowingSites(tmp_path / "run", 3)
+    rested = []
+    for sign in (-1, 1, -1, 1):
+        run.learn()
+        rested.append(run.coordinator.version)
+        run.append("shop-0", 5000, sign * SLOPES, replace=True)
+        run.learn(5)
+        run.restart()
+    with closing(run.ledger()) as ledger:
+        assert {*kept_versions(ledger)} >= {*rested}
+    assert len(rollback(tmp_path / "run").splitlines()) > 8
+    said = rollback(tmp_path / "run", "--before", "2200-01-01", "--out", tmp_path / "new")
+    assert f"begins with version {run.coordinator.version} of" in said
 
 
 def _live(folder: Path, hours: int) -> tuple[GrowingSites, list[int]]:
@@ -213,7 +278,9 @@ def test_pruning_bounds_the_ledger_and_changes_no_result(
     totals = ("versions", "updates_counted", "updates_rejected", "bytes_up", "weights_sha256")
     assert [summarise(one)[key] for key in totals] == [summarise(other)[key] for key in totals]
     for read in (
-        kept_versions,
+        lambda ledger: [
+            *filter(log_spaced_versions(ledger.latest_version()).count, kept_versions(ledger))
+        ],
         first_versions,
         lambda ledger: (ledger.best()[0], ledger.client_states(), ledger.load().residents),
         lambda ledger: ledger.load().updates,

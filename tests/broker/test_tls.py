@@ -16,6 +16,7 @@ from cryptography.hazmat.primitives.serialization import (
     load_pem_private_key,
 )
 
+import fluffle as fl
 from fluffle.broker.admin.private_server import Node
 from fluffle.broker.errors import AccessRefused, BrokerUnreachable
 from fluffle.broker.rabbitmq.amqp.broker_url import add_url_parameters, parameters_of, secrets_of
@@ -61,6 +62,17 @@ def test_messages_travel_over_mutual_tls_with_the_name_that_the_broker_vouches_f
         delivery = leader.receive(PATIENCE_S)
     assert delivery is not None
     assert (delivery.envelope.body, delivery.envelope.user_id) == (b"hello", SITE)
+
+
+@pytest.mark.slow
+def test_a_loop_joins_with_the_brokers_certificate_and_a_password_file(
+    node: SecureNode, certificates: Certificates, federation: str, tmp_path: Path
+) -> None:
+    url = f"amqps://{SITE}@{node.address}/%2F?{certificates.query(ca=None, cert='site')}"
+    (tmp_path / "password").write_text(PASSWORD)
+    files = {"tls_ca": certificates.file("ca.pem"), "password_file": tmp_path / "password"}
+    with fl.join(url, name=SITE, federation=federation, **files):
+        assert SITE in node.ctl("list_connections", "user")
 
 
 @pytest.mark.slow

@@ -28,7 +28,8 @@ def table(text: str) -> dict[str, list[float]]:
 
 
 def test_the_script_of_the_readme_learns_digits(tmp_path: Path) -> None:
-    (script,) = [code for language, code in blocks("README.md") if language == "python"]
+    # The second one joins a run, in tests/integration/test_join.py.
+    script, _ = [code for language, code in blocks("README.md") if language == "python"]
     (tmp_path / "first.py").write_text(script)
     command = [sys.executable, "first.py"]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True)

@@ -19,6 +19,7 @@ from fluffle.aggregator.ledger.view import open_ledger
 from fluffle.broker.topology import EVENTS, Topology
 from fluffle.commands.status import folder_status
 from fluffle.helper.ledger import HelperLedger
+from tests.docs import blocks
 from tests.documentation.api_examples import WITH_BROKER, check_output
 from tests.integration.processes import PATIENCE_S, verified, wait_until
 from tests.proxy import Proxy
@@ -153,6 +154,15 @@ def test_the_programs_of_the_manual_learn_without_a_framework(centre):
     assert folder_status(centre.out)["metrics"]["train_loss"] < 0.1
     learnt = np.load(centre.out / "model.npz")["trainable/w"]
     np.testing.assert_allclose(learnt, [2, -1], atol=0.1)
+
+
+def test_the_program_of_the_readme_learns(centre):
+    program = [code for language, code in blocks("README.md") if language == "python"][1]
+    place = f"{centre.url!r}, federation={centre.federation!r}"
+    centre.lead(sites=("shop-7",), versions=20)
+    names = {}
+    exec(program.replace('"amqp://localhost"', place), names)
+    np.testing.assert_allclose(names["federation"].result.weights, [2, -1], atol=0.05)
 
 
 def test_the_example_of_the_reference_runs(centre, monkeypatch):

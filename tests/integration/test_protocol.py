@@ -15,6 +15,7 @@ import pika
 import pytest
 
 import fluffle as fl
+from fluffle.commands.status import folder_status
 from fluffle.schemas.wire.protocol import PROTOCOL
 from tests.broker.users import api as api
 from tests.broker.users import printed, url_of
@@ -120,6 +121,21 @@ def test_both_examples_train_one_model_and_say_why_they_are_refused(
     got = np.concatenate([weights["trainable/w"], weights["trainable/b"]])
     np.testing.assert_allclose(got, federated_average(tables.values(), 3), atol=1e-6)
     verified(start, Path("run"), "--replay")
+
+
+@pytest.mark.nightly
+@pytest.mark.rabbitmq
+def test_the_example_trains_again_after_a_lost_update(url, lead, server, federation, request):
+    np.savetxt("rows.csv", np.random.default_rng(0).normal(size=(30, 4)), delimiter=",")
+    np.savez("first.npz", w=np.zeros(3, "float32"), b=np.zeros(1, "float32"))
+    keys = "versions=1000000", 'residents=["north"]', "deadline_s=2.0", "keep_updates=false"
+    centre = lead("--initial=first.npz", *[f"--set={key}" for key in keys])
+    words = [sys.executable, EXAMPLES / "client.py", url("north"), "rows.csv", federation]
+    request.addfinalizer(subprocess.Popen(words).kill)
+    for _ in range(3):  # a deletion may hit no update
+        wait_for_version(Path("run"), folder_status(Path("run"))["versions"] + 10, centre)
+        server.ctl("delete_queue", f"{federation}.updates")
+    wait_for_version(Path("run"), folder_status(Path("run"))["versions"] + 10, centre)
 
 
 @pytest.mark.slow

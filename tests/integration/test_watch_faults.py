@@ -12,13 +12,16 @@ from pathlib import Path
 
 import pytest
 
+from fluffle.broker import Envelope
 from fluffle.broker.admin.federation_state import read_last_status
 from fluffle.broker.admin.permissions import monitor_rights
 from fluffle.broker.rabbitmq.broker import RabbitMQBroker
 from fluffle.broker.topology import Topology
 from fluffle.commands.status import broker_status, folder_status
 from fluffle.report.page import write_report
+from fluffle.schemas import Event
 from fluffle.schemas.wire.run_status import RESTS
+from fluffle.schemas.wire.site_health import SiteHealth
 from tests.aggregator.growing_sites import SLOPES, GrowingSites
 from tests.broker.tls import Certificates, SecureNode
 from tests.browser import Browser
@@ -354,12 +357,17 @@ def test_an_endless_run_rests_calmly_and_names_a_site_that_keeps_an_older_versio
     run.learn()
     for name in run.shops:
         run.tell(name, "joined")
+    health = SiteHealth(rows=1200, version_in_use=7, bad_rows=0)
+    beat = Event(run=run.coordinator.run, kind="heartbeat", worker="shop-0", health=health)
+    run.worker.emit(Envelope.of(beat))
     browser.open(served(watch))
     wait_until(
         lambda: run.settle() or texts(browser, "#status.calm, .notice.calm") == ["resting", RESTS],
         watch,
     )
     assert "shop-1 still uses version 0" in notices(browser)
+    cells = ["shop-0", "1,200", "–", "0", "–", "7"]
+    wait_until(lambda: run.settle() or texts(browser, "#health td") == cells, watch)
     assert " left" not in seen(browser)
     check_fits(browser)
     run.append("shop-0", 5000, -SLOPES)

@@ -15,6 +15,7 @@ from fluffle.broker.embedded import EmbeddedBroker
 from fluffle.schemas import ClientUpdate, Evaluation, Event, Experiment, GlobalModel, Plan, RunStamp
 from fluffle.schemas.wire.task_headers import RunTask
 from fluffle.site.gate.gate import Gate
+from fluffle.site.policy.rules import ALL_RESULTS, OpenPolicy
 from fluffle.site.service.service import SiteService
 from fluffle.site.training_process.protocol import TaskSource
 from tests.integration.processes import wait_until
@@ -83,14 +84,17 @@ class Shop:
         self.evaluations: list[Evaluation] = []
         self._thread: threading.Thread | None = None
 
-    def start(self, follows: bool = True, **policy: Any) -> None:
+    def start(self, follows: bool = True, is_open: bool = False, **policy: Any) -> None:
         self.stop()
         broker = EmbeddedBroker()
         self.leader = broker.aggregator()
         self.leader.lead(1)
         self.leader.consume(100)
+        rules = policy_of({"evaluation": {}, **policy})
         self.service = SiteService(
-            Gate(broker.worker("shop", 0), policy_of({"evaluation": {}, **policy})),
+            Gate(
+                broker.worker("shop", 0), OpenPolicy(evaluation=ALL_RESULTS) if is_open else rules
+            ),
             "shop",
             stay=True,
             models_folder=self.folder / "site/models",

@@ -97,7 +97,7 @@ def test_a_failed_run_delivers_nothing_bad_and_the_next_run_must_catch_up(
 
 
 @pytest.mark.slow
-def test_another_architecture_must_match_the_stored_loss(shop: Shop) -> None:
+def test_another_architecture_must_match_the_stored_loss(shop: Shop, said: list[str]) -> None:
     size = shop.folder / "size"
     size.write_text("1000")
     shop.task.write_text(TASK.replace("1000", f"int(open({str(size)!r}).read())"))
@@ -109,6 +109,7 @@ def test_another_architecture_must_match_the_stored_loss(shop: Shop) -> None:
     shop.start()
     assert [shop.answer(slope).version_in_use for slope in (1, 1.9, 2.001)] == [0, 0, 4]
     assert shop.in_use() == (4, 2.001)
+    assert any("To use the new model anyway, delete the link" in line for line in said)
 
 
 def test_a_folder_is_replaced_whole_or_not_at_all(tmp_path: Path) -> None:

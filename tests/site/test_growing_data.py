@@ -13,6 +13,7 @@ __all__ = ["lab", "shop"]
 pytestmark = pytest.mark.slow
 
 ENDLESS = {"experiment": {"versions": "endless"}}
+WINDOW = {"task": {"name": "shop.py:Shop", "clients": 0, "window": 150}}
 
 
 def kept(before: dict[int, int], after: dict[int, int], rows: range) -> dict[int, int]:
@@ -76,8 +77,8 @@ def test_a_broken_file_or_a_new_category_gets_one_line(
 
 def health(shop: Shop, **wanted: object) -> None:
     def fits(one: object) -> bool:
-        is_heartbeat = getattr(one, "kind", "") == "heartbeat"
-        return is_heartbeat and all(getattr(one, name) == wanted[name] for name in wanted)
+        told = getattr(one, "health", None)
+        return bool(told) and all(getattr(told, name) == wanted[name] for name in wanted)
 
     shop.receive(fits)
 
@@ -89,14 +90,48 @@ def test_bad_rows_hold_up_no_good_ones_also_after_a_restart(
     shop.start()
     sides = shop.sides()
     shop.append("a,900,,1\na,901,oops,1\na,902,,3\na,903,5,\n" + lines(range(200, 300)))
-    health(shop, bad_rows=4, is_unreadable=None)
+    health(shop, bad_rows=4, is_unreadable=False)
     kept(sides, shop.sides(), range(300))
     assert "4 bad rows left out" in caplog.text
     shop.start(metrics={"may_leave": ["loss"]})
     kept(sides, shop.sides(), range(300))
-    health(shop, bad_rows=None)
+    health(shop, bad_rows=None, rows=None)
     shop.append("a,904,,1\n" * 400)
     health(shop, is_unreadable=True)
+
+
+def test_a_window_keeps_the_last_rows_on_their_sides_and_the_centre_learns_of_them(
+    shop: Shop,
+) -> None:
+    shop.tables = ENDLESS | WINDOW
+    shop.start(is_open=True)
+    sides = kept({}, shop.sides(), range(50, 200))
+    shop.append(lines(range(200, 260)) + lines(range(260, 263), kind="new"))
+    health(shop, unknown_categories=3, version_in_use=1)
+    kept(sides, shop.sides(), range(113, 263))
+
+
+def test_a_site_with_a_policy_refuses_a_window(shop: Shop, said: list[str]) -> None:
+    shop.tables = WINDOW
+    shop.start()
+    shop.publish(2)
+    wait_until(lambda: any("but the run has task.window" in line for line in said))
+
+
+@pytest.mark.parametrize("is_open", [False, True])
+def test_only_a_site_without_a_policy_uses_a_worse_version_that_is_held(
+    shop: Shop, is_open: bool
+) -> None:
+    shop.tables = ENDLESS
+    shop.start(is_open=is_open)
+    shop.answer(2)
+    shop.tables = {"experiment": {"versions": "endless", "hold": True}}
+    shop.publish(40)
+    if is_open:
+        health(shop, version_in_use=2)
+    else:
+        shop.receive(lambda one: one.type == "client-update")
+    assert shop.in_use() == ((2, 40) if is_open else (1, 2))
 
 
 def test_the_error_for_a_bad_cell_can_travel_to_another_process(shop: Shop) -> None:
@@ -117,7 +152,7 @@ def test_a_reading_that_has_failed_is_repeated(shop: Shop) -> None:
     shop.append(lines(range(200, 300)))
     health(shop, is_unreadable=True)
     trouble.unlink()
-    health(shop, is_unreadable=None)
+    health(shop, is_unreadable=False)
     kept(sides, shop.sides(), range(300))
 
 

@@ -10,15 +10,18 @@ from rich.console import Console
 
 import fluffle as fl
 from fluffle.commands.statistics import _print_columns, _print_encoding
-from fluffle.organiser.statistics.pooled_encoding import arguments_of
+from fluffle.organiser.statistics.pooled_encoding import arguments_of, learnt_values
 from fluffle.organiser.statistics.pooling import PooledStatistics
 from fluffle.schemas import ClientUpdate, Plan
+from fluffle.schemas.metadata.table_encoding import LEARNT_VALUES
 from fluffle.schemas.study.statistics import Statistics
 from fluffle.site.gate.gate import Gate
 from fluffle.site.measurements.data_statistics import statistics_of
 from fluffle.site.service.service import SiteService
 from fluffle.site.training_process.raw_columns import read_columns
+from fluffle.worker.data.alignment import description_of
 from fluffle.worker.tasks import registry
+from fluffle.worker.tasks.task import examples_of
 from tests.results.table_run import TASK
 from tests.site.policies import policy_of
 from tests.site.scripted_leader import Scripted, experiment
@@ -91,6 +94,20 @@ def test_the_printed_arguments_encode_as_all_rows_together_do(
     assert any("sex: 'rare' (3×) is none of the categories f, m" in line for line in said)
     x = fl.read_inputs(south, like=tmp_path / "run" / "model.encoding.json")
     np.testing.assert_allclose(x, by_pandas(south, pd.concat([north, south])), atol=0.02)
+
+
+def test_the_encoding_of_a_run_completes_the_reader_of_its_task(tmp_path: Path) -> None:
+    north, south = patients(1, 400), patients(2, 200).query("pain != 10")
+    tables = {"north": north, "south": south}
+    answers = {s: told(tmp_path, rows, noise=0, category_names=["*"]) for s, rows in tables.items()}
+    text = LEARNT_VALUES.dump_json(learnt_values(PooledStatistics(answers))).decode()
+    plan = Plan.of(RUN, "delta")
+    plan = plan.model_copy(update={"task": plan.task.model_copy(update={"encoding": text})})
+    encoding = description_of(examples_of(registry.open_data(plan), "dataset")).encoding
+    x = fl.read_inputs(south, like=encoding)
+    np.testing.assert_allclose(x, by_pandas(south, pd.concat([north, south])), atol=0.02)
+    with pytest.raises(fl.UserError, match="no site has enough rows to tell categories="):
+        learnt_values(PooledStatistics({"north": told(tmp_path, north)}))
 
 
 def test_a_site_does_not_train_with_its_own_means(tmp_path: Path) -> None:

@@ -49,6 +49,7 @@ from fluffle.worker.data.pairing import warn_about_row_order
 from fluffle.worker.data.reader_log import announce
 from fluffle.worker.data.reading_context import check_may_learn, only_validates, reads_by_patient
 from fluffle.worker.data.readings import current_readings
+from fluffle.worker.data.recent_rows import in_window
 from fluffle.worker.data.splits import Mask, Split
 
 #: An array with pictures has at least this number of axes.
@@ -374,6 +375,11 @@ class ClientData:
         used_seeds = self.division.seeds if has_same else ()
         split = Split(test, seed, stratify, stable, fold, folds, used_seeds)
         times, doubts = self._times(times, time_format)
+        if window := current_readings().window:
+            current_readings().has_used_window = True
+            if not (recent := in_window(window, count, times)).all():
+                self = self._divided((recent, recent), groups, times, self.division)[0]
+                count, groups, times = len(self.y), self.groups, self.times
         owners = np.zeros(count, np.int32) if self.owners is None else self.owners
         if only_validates():
             of_run.clients = self.clients
@@ -397,6 +403,8 @@ class ClientData:
         unread = printable(", ".join(self.unread), 100)
         division = split.division(sides[1][used], _at(distinct, used), by_time, unread)
         facts = [division.line]
+        if window:
+            facts.append(f"task.window has kept {count:,} of {len(recent):,} examples")
         if lost := len(np.setdiff1d(owners, owners[~held_out])):
             facts.append(f"{lost:,} of the clients have only test examples")
         doubts += self._doubts_about_groups(groups, stable)

@@ -10,7 +10,12 @@ from numpy.typing import NDArray
 
 from fluffle.base.errors import printable
 from fluffle.schemas import UserError
-from fluffle.schemas.metadata.table_encoding import Argument, ColumnEncoding, Encoding
+from fluffle.schemas.metadata.table_encoding import (
+    Argument,
+    ColumnEncoding,
+    Encoding,
+    LearntValues,
+)
 from fluffle.worker.data.precision import narrowed
 from fluffle.worker.data.spellings import categories_of, category_indices
 
@@ -39,6 +44,18 @@ class Rule(NamedTuple):
         """The number of the column's inputs that do not depend on the training examples."""
         has_no_list = "categories" in self.to_learn
         return int(self.column.mark_missing) if has_no_list else len(self.column.inputs)
+
+    def completed(self, learnt: LearntValues) -> Rule:
+        """Returns the rule with those of these values that it lacks."""
+        given = learnt.get(self.column.name, {})
+        values = {argument: given[argument] for argument in self.to_learn if argument in given}
+        if not values:
+            return self
+        if (fill := self.column.fill) and (words := values.get("categories")):
+            # The category that fills the gaps exists in any case, and in the user's spelling.
+            values["categories"] = categories_of(dict.fromkeys(words, 1) | {str(fill): 2})
+        column = ColumnEncoding.model_validate(dict(self.column) | values)
+        return Rule(column, tuple(one for one in self.to_learn if one not in values))
 
 
 @dataclass(frozen=True, eq=False)
@@ -156,6 +173,11 @@ class RawTable:
                     "0 in each of them. Correct it, or list it in categories= or missing= of the "
                     "training data"
                 )
+
+    def count_unknown(self, encoding: Encoding) -> int:
+        """Returns the number of cells whose word has no category."""
+        matches = (one for _, of_column in self._matches(encoding) for one in of_column)
+        return sum(count for _, count, category in matches if category is None)
 
     def spelling_warnings(self, encoding: Encoding) -> Iterator[str]:
         """Yields a warning for each column that has other spellings of its categories."""

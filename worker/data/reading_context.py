@@ -126,9 +126,10 @@ def check_may_learn(table: RawTable, source: object) -> None:
         arguments = dict.fromkeys(f"{name}=" for rule in table.rules for name in rule.to_learn)
         raise UserError(
             f"{source}: all sites must have the same encoding, but the values of "
-            f"{', '.join(arguments)} would come from this table alone. The organiser's fluffle "
-            "statistics prints them for all sites. Write them into the task file, or declare "
-            "task.columns."
+            f"{', '.join(arguments)} would come from this table alone. For sites without a "
+            'policy, set task.encoding = "sites" in the experiment, and begin a new run. '
+            "Otherwise, declare task.columns, or write the values into the task file: the "
+            "organiser's fluffle statistics prints them."
         )
     elif empty := table.without_values():
         raise UserError(

@@ -15,6 +15,7 @@ from weakref import WeakValueDictionary
 
 from numpy.typing import NDArray
 
+from fluffle.schemas.metadata.table_encoding import LearntValues
 from fluffle.worker.data import reader_log
 from fluffle.worker.data.description import Description, Reading
 
@@ -45,6 +46,10 @@ class Readings:
     dependent_splits: set[int] = field(default_factory=set)
     #: The classes of each training file, by its path without ``PART`` and by its target.
     training_classes: dict[tuple[str, str], tuple[str, ...]] = field(default_factory=dict)
+    #: For a task: ``task.window``, whether a split has applied it, and ``task.learnt_values``.
+    window: int | str | None = None
+    has_used_window: bool = False
+    learnt_values: LearntValues = field(default_factory=dict)
 
     def add(self, source: str, examples: int, description: Description) -> None:
         """Record a reader's result. It replaces an earlier reading of the same rows."""

@@ -3,7 +3,9 @@
 import hashlib
 from pathlib import Path
 
+from fluffle.worker.data.alignment import encoded_table_of
 from fluffle.worker.data.fingerprints import facts_of
+from fluffle.worker.data.nested_arrays import count_examples
 from fluffle.worker.tasks.array_task import ArrayTask
 from fluffle.worker.tasks.registry import users_code
 from fluffle.worker.tasks.task import StreamedTask, Task, examples_of, read_for
@@ -25,6 +27,16 @@ def examples_sha256(task: Task, parts: tuple[str, ...] = ("dataset", "test")) ->
                 return ""
         digest.update(facts_of(*examples).fingerprint.encode())
     return digest.hexdigest()
+
+
+def count_rows(task: Task) -> tuple[int, int | None]:
+    """For a task with a hash: returns its training examples, and the cells of both parts with an
+    unknown category. These are None unless a reader has encoded the inputs.
+    """
+    parts = [examples_of(task, part) for part in ("dataset", "test")]
+    tables = [*filter(None, map(encoded_table_of, parts))]
+    unknown = sum(one.table.count_unknown(one.encoding) for one in tables)
+    return count_examples(parts[0].y), unknown if tables else None
 
 
 def paths_of_readers(task: Task) -> list[Path]:

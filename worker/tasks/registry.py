@@ -177,7 +177,7 @@ def open_data(plan: Plan) -> Task:
         )
     with reading_context(among_sites=True):
         task = load_task(plan)
-        if plan.task.columns or plan.task.folds:  # notice a task that ignores them
+        if plan.task.columns or plan.task.folds or plan.task.window:  # a task may ignore them
             with users_code(task):
                 examples_of(task, "dataset")
         if isinstance(task, ArrayTask):  # an ArrayTask reads its data itself
@@ -283,6 +283,7 @@ def _load(
             "its training data itself. Remove partition.noise."
         )
     readings = kind._fluffle_readings.for_task()
+    readings.window, readings.learnt_values = table.window, table.learnt_values
     with users_code(kind), recorded_in(readings):
         task = kind.of(table, partition, seed)
     task._fluffle.readings = readings

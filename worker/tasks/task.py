@@ -587,6 +587,11 @@ def _read_examples(task: Task, part: str) -> Examples:
             "the experiment has task.columns, but dataset() does not use them. Read the table with "
             "fluffle.StudyTable(self).read(), or remove task.columns."
         )
+    if part == "dataset" and readings_of(task).window and not readings_of(task).has_used_window:
+        raise UserError(
+            "the experiment has task.window, but dataset() calls no split(), which applies it. "
+            "Divide the data with split() in a method of the task, or remove task.window."
+        )
     if part == "dataset":
         task._fluffle.fold.check_followed()
     if isinstance(found, ClientData):

@@ -145,6 +145,20 @@ def first_versions(ledger: LedgerReader, after: int = -1) -> dict[str, int]:
     )
 
 
+def first_versions_of_editions(ledger: LedgerReader, after: int) -> list[tuple[str, int, int]]:
+    """Returns each site and edition in the versions after this one, with the first version that
+    contains such an update, the oldest first.
+    """
+    if not ledger.has_optional_facts():
+        return []
+    return ledger.query(
+        "SELECT client, json_extract(facts, '$.data_edition') AS edition, MIN(version)"
+        " FROM updates JOIN optional_facts USING (update_id)"
+        " WHERE version > ? AND json_valid(facts) AND edition IS NOT NULL GROUP BY 1, 2 ORDER BY 3",
+        after,
+    )
+
+
 def _update_last_seen(site: Site, at: float | None) -> None:
     if at is not None:
         site.seen_at = max(at, site.seen_at or 0.0)

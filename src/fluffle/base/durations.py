@@ -5,7 +5,7 @@ import re
 
 from fluffle.base.errors import UserError
 
-_UNITS = {"s": 1.0, "m": 60.0, "min": 60.0, "h": 3600.0}
+_UNITS = {"s": 1.0, "m": 60.0, "min": 60.0, "h": 3600.0, "d": 86400.0}
 _SECONDS = ((2 * 86400.0, 86400.0, "days"), (7200.0, 3600.0, "h"), (600.0, 60.0, "min"))
 
 
@@ -16,7 +16,7 @@ def seconds_of(time: str | float) -> float:
     (5400.0, 20.0)
     """
     if isinstance(time, str):
-        found = re.fullmatch(r"([0-9.]+) ?(s|m|min|h)", time.strip())
+        found = re.fullmatch(r"([0-9.]+) ?(s|m|min|h|d)", time.strip())
         try:
             seconds = float(found[1]) * _UNITS[found[2]] if found else math.nan
         except ValueError:

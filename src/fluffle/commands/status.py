@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from fluffle.base.errors import UserError
+from fluffle.base.errors import UserError, printable
 from fluffle.base.sizes import human_bytes
 from fluffle.commands import options
 from fluffle.commands.summary import print_json
@@ -128,7 +128,12 @@ def folder_status(folder: Path) -> dict[str, Any]:
         "folder_bytes": sum(_sizes_in(folder)),
         "free_bytes": free,
         "sites": [asdict(site) for site in now.sites],
+        "health": _health_in(live),
     }
+
+
+def _health_in(live: RunStatus | None) -> dict[str, dict[str, Any]]:
+    return {site: one.model_dump() for site, one in live.health.items()} if live else {}
 
 
 def _sizes_in(folder: Path) -> list[int]:
@@ -181,6 +186,7 @@ def broker_status(url: str, federation: str) -> dict[str, Any]:
             "waits": why_no_progress(life),
             "missing_evaluator": present.missing_evaluator if present else "",
             "failed_evaluations": live.failed_evaluations,
+            "health": _health_in(present),
         },
     }
 
@@ -251,10 +257,34 @@ def _print_run(console: Console, run: dict[str, Any]) -> None:
             numbers = (str(site[key]) for key in ("counted", "failed", "rejected"))
             rows.append([Site(**site).label, _ago(site["seen_at"]), version, *numbers])
         console.print(as_rich_table(PrintedTable.from_rows(heads, rows), indent=True))
+        _print_health(console, run["health"])
         _print_site_metrics(console, run["sites"])
         for site in run["sites"]:
             for alert in site_alerts(Site(**site)):
                 console.print(Text(alert, "yellow"))
+
+
+def _print_health(console: Console, of_sites: dict[str, dict[str, Any]]) -> None:
+    from fluffle.tabular.table import PrintedTable
+    from fluffle.tabular.terminal import as_rich_table
+
+    def number(value: int | None) -> str:
+        return "–" if value is None else f"{value:,}"
+
+    rows = [
+        [
+            printable(site, 80),
+            number(one["rows"]),
+            _ago(one["changed_at"]),
+            "all new" if one["is_unreadable"] else number(one["bad_rows"]),
+            number(one["unknown_categories"]),
+            "earlier run" if one["keeps_earlier_model"] else number(one["version_in_use"]),
+        ]
+        for site, one in of_sites.items()
+    ]
+    if rows:
+        heads = ("site", "rows", "changed", "bad rows", "unknown categories", "uses version")
+        console.print("", as_rich_table(PrintedTable.from_rows(heads, rows), indent=True))
 
 
 def _print_site_metrics(console: Console, sites: list[dict[str, Any]]) -> None:
@@ -304,6 +334,7 @@ def _print_broker(console: Console, broker: dict[str, Any]) -> None:
         *[("not visible", one) for one in unseen],
     ]
     print_in_two_columns(console, lines)
+    _print_health(console, live["health"] if live else {})
 
 
 def _count(number: int | None, what: str) -> str:

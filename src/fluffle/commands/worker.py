@@ -224,7 +224,7 @@ def _run_as_site(
     from fluffle.broker.trace_settings import is_tracing_enabled
     from fluffle.commands.site_join import run_site
     from fluffle.site.gate.gate import Gate
-    from fluffle.site.policy.rules import ALL_RESULTS, Helper, OpenPolicy
+    from fluffle.site.policy.rules import ALL_RESULTS, Helper, OpenPolicy, SharedStatistics
     from fluffle.worker.services.answer_journal import AnswerJournal
 
     site.check()
@@ -232,14 +232,20 @@ def _run_as_site(
         raise UserError(
             "--helper-key must have 64 hexadecimal digits. `fluffle helper` prints the key."
         )
+    # A site that insists on a helper hides its data from the centre.
     policy = OpenPolicy(
-        evaluation=ALL_RESULTS, helper=Helper(key=helper_key) if helper_key else None
+        evaluation=ALL_RESULTS,
+        statistics=None if helper_key else SharedStatistics(category_names=("*",)),
+        helper=Helper(key=helper_key) if helper_key else None,
     )
     key = None if signing_key is None else _signing_key(signing_key)
     if is_tracing_enabled(os.environ):
         _log.info("This site writes no traces. Traces show turns, and sites do not get turns.")
     kept = AnswerJournal(journal)
-    run_site(site, lambda port: Gate(kept.around(port), policy, signing_key=key))
+    run_site(
+        site,
+        lambda port: Gate(kept.around(port), policy, signing_key=key, letterbox=port.letterbox()),
+    )
 
 
 def _signing_key(file: Path) -> bytes:

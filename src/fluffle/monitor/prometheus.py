@@ -30,13 +30,13 @@ from fluffle.schemas import (
     ClientFailed,
     ClientUpdate,
     Evaluation,
-    Event,
     GlobalModel,
     Message,
     UserError,
 )
 from fluffle.schemas.messages import VALIDATION
 from fluffle.schemas.wire.rejection_reasons import REASONS
+from fluffle.schemas.wire.site_health import SiteHealth
 
 if TYPE_CHECKING:
     from fluffle.aggregator.service import AggregatorService
@@ -122,7 +122,7 @@ class AggregatorMetrics(Collector, Observer):
         yield from _coordinator_metrics(self.service)
         presence = self.service.presence if self.service else None
         yield from _site_metrics(now.sites if now else [], presence.last_heard if presence else {})
-        yield from _data_metrics([*presence.health.heartbeats.values()] if presence else [])
+        yield from _health_metrics(presence.health.of_sites if presence else {})
         if now is not None and now.status != "running":
             self._end_was_read.set()
 
@@ -230,16 +230,42 @@ def _site_metrics(sites: list[Site], heard: Mapping[str, float]) -> Iterator[cor
     yield from _site_result_metrics([site for site in sites if site.evaluated_version is not None])
 
 
-def _data_metrics(heartbeats: Sequence[Event]) -> Iterator[core.Metric]:
-    """Yields what the sites of an endless run say about their data."""
-    text = "Rows that the site leaves out, because it cannot read one of their cells."
-    bad = core.GaugeMetricFamily("fluffle_site_bad_rows", text, labels=["site"])
-    text = "1 if the site cannot read its new data, and keeps its earlier rows."
-    unreadable = core.GaugeMetricFamily("fluffle_site_unreadable", text, labels=["site"])
-    for event in heartbeats:
-        bad.add_metric([event.worker], event.bad_rows or 0)
-        unreadable.add_metric([event.worker], bool(event.is_unreadable))
-    yield from (bad, unreadable) if heartbeats else ()
+#: For each field of ``SiteHealth``: the metric's name after ``fluffle_site_``, and its text.
+_OF_HEALTH = {
+    "rows": ("rows", "The examples on which the site trains."),
+    "changed_at": (
+        "rows_changed_timestamp_seconds",
+        "When the site has last found other rows, in seconds since 1970.",
+    ),
+    "bad_rows": (
+        "bad_rows",
+        "Rows that the site leaves out, because it cannot read one of their cells.",
+    ),
+    "unknown_categories": (
+        "unknown_categories",
+        "Cells with a word that is none of their column's categories.",
+    ),
+    "is_unreadable": (
+        "unreadable",
+        "1 if the site cannot read its new data, and keeps its earlier rows.",
+    ),
+    "version_in_use": (
+        "version_in_use",
+        "The version that the site's programs use; -1 for a model of an earlier run.",
+    ),
+}
+
+
+def _health_metrics(of_sites: Mapping[str, SiteHealth]) -> Iterator[core.Metric]:
+    """Yields what the sites of an endless run say about their data and their models."""
+    for field, (name, text) in _OF_HEALTH.items():
+        gauge = core.GaugeMetricFamily(f"fluffle_site_{name}", text, labels=["site"])
+        for site, health in of_sites.items():
+            is_earlier = field == "version_in_use" and health.keeps_earlier_model
+            if (value := -1 if is_earlier else getattr(health, field)) is not None:
+                gauge.add_metric([site], value)
+        if gauge.samples:
+            yield gauge
 
 
 def _site_result_metrics(sites: list[Site]) -> Iterator[core.Metric]:

@@ -10,7 +10,7 @@ from fluffle.base.errors import printable
 from fluffle.schemas import Experiment
 from fluffle.schemas.hang_timeout import DISPLAY_WARNING_S, hang_timeout_s
 from fluffle.schemas.wire.rejection_reasons import REASONS
-from fluffle.schemas.wire.run_status import RESTS, SITE_REPORTED_S, RunStatus
+from fluffle.schemas.wire.run_status import HELD, RESTS, SITE_REPORTED_S, RunStatus
 
 #: If a disk has less free space than this, in bytes, the disk counts as full.
 _LEAST = 1024 * 1024
@@ -106,7 +106,7 @@ def why_it_waits(live: RunStatus) -> str:
     if live.in_flight is None and not live.workers:
         return "No site is connected and ready to train. The sites' logs say why."
     if live.rests:
-        return f"{RESTS} {live.missing_sites}".strip()
+        return f"{HELD if live.is_held else RESTS} {live.missing_sites}".strip()
     trouble = _why_no_worker(live) or _why_failing(live) or _why_busy(live) or _why_silent(live)
     return f"{trouble} {live.missing_sites}".strip()
 

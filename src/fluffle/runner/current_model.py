@@ -95,8 +95,10 @@ def update_current(folder: Path, experiment: Experiment, code: Path) -> None:
 
 
 def _version_in_use(folder: Path) -> int | None:
-    """Returns None for version 0, and if the version's weights were deleted."""
+    """Returns None for version 0 unless the run is held, and if the weights were deleted."""
     with open_ledger(folder) as ledger:
+        if ledger.experiment.experiment.hold and ledger.latest_version() >= 0:
+            return ledger.latest_version()
         version = median_low(ledger.versions_in_use() or [0])
         is_there = version and (ledger.store.folder / ledger.file_of(version)).exists()
         return version if is_there else None

@@ -127,8 +127,10 @@ def test_of_several_sites_the_earliest_counts(old: Path, tmp_path: Path) -> None
 @pytest.mark.parametrize(
     ("words", "why"),
     [
-        ((), "either --before-site NAME or --version"),
-        (("--version", 16, "--before-site", "late"), "either --before-site NAME or --version"),
+        ((), "--before-site NAME or --version"),
+        (("--version", 16, "--before-site", "late"), "--before-site NAME or --version"),
+        (("--before", "yesterday"), "is no time"),
+        (("--before", "300d"), "has no version from before"),
         (("--before-site", "lat"), "These sites have counted: early, late"),
         (("--version", 17), "Choose one of these versions: 0, 13, 16, 32"),
     ],

@@ -10,6 +10,7 @@ from fluffle.schemas import UserError
 from fluffle.schemas.metadata.table_encoding import MAX_CATEGORIES, ColumnEncoding
 from fluffle.worker.data.feature_encoding import Encoded, RawTable, Rule
 from fluffle.worker.data.reading_context import check_may_learn, reads_by_patient
+from fluffle.worker.data.readings import current_readings
 from fluffle.worker.files.table_parsing.column_values import ColumnReader
 from fluffle.worker.files.table_parsing.file_table import FileTable
 from fluffle.worker.files.table_parsing.single_cells import read_single_cells
@@ -73,7 +74,8 @@ class Features:
         """Returns all files' values with their encoding; None if they are the inputs already."""
         if all(rule == Rule(ColumnEncoding(name=rule.column.name)) for rule in self.rules):
             return None
-        rules = tuple(_with_unit(rule, units, source) for rule in self.rules)
+        learnt = current_readings().learnt_values
+        rules = tuple(_with_unit(rule.completed(learnt), units, source) for rule in self.rules)
         table = RawTable(values, tuple(map(tuple, self._codes)), rules)
         check_may_learn(table, source)
         return Encoded(table, table.encoding())

@@ -321,6 +321,16 @@ function sites(run) {
   arrange(at('site-charts'), shared.map(name => metricChart(name, heldOut(name), owners, axis)), 290, 190);
 }
 
+function health(rows) {
+  at('health-section').hidden = !rows.length;
+  table(at('health'), [
+    ['site', row => row.name], ['rows', row => count(row.rows), true], ['changed', row => ago(row.changed_at), true],
+    ['bad rows', row => row.is_unreadable ? 'all new' : count(row.bad_rows), true],
+    ['unknown categories', row => count(row.unknown_categories), true],
+    ['uses version', row => row.keeps_earlier_model ? 'earlier run' : count(row.version_in_use), true],
+  ], rows, '');
+}
+
 function machines({columns, rows, caption, warnings}) {
   table(at('machines'), columns.map(([name, number], i) => [name, row => row[i], number]), rows, '');
   at('machines').append(element('p', caption, 'none'), ...warnings.map(text => element('p', text, 'notice warn')));
@@ -388,6 +398,7 @@ function show() {
   turns(run.live);
   const pooled = run.live && !run.live.virtual && run.live.in_flight !== null;
   at('connected').textContent = pooled ? `· ${count(whole ? run.live.pooled_workers : run.live.workers)} connected` : '';
+  health(run.live?.health ?? []);
   if (!whole) {
     at('sites-section').hidden = true;
     return federation(run);

@@ -349,7 +349,8 @@ def _snapshot_for_page(live: RunStatus, shift_s: float) -> dict[str, Any]:
     waiting = min(queue.ready, turns - sum(bool(t.worker) for t in live.turns)) if queue else 0
     is_unserved = queue is not None and queue.consumers == 0 and not live.pooled_workers
     return {
-        **live.model_dump(exclude={"turns", "present"}),
+        **live.model_dump(exclude={"turns", "present", "health"}),
+        "health": [{"name": _cut(site), **dict(one)} for site, one in live.health.items()][:ROWS],
         "at": live.at + shift_s,
         "waiting": turns if is_unserved else waiting,
         "transfers": [[_cut(name), _cut(text, _TEXT)] for name, text in live.transfers.items()],

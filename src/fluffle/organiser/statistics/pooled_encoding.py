@@ -4,7 +4,8 @@ from collections import Counter
 from typing import Any, get_args
 
 from fluffle.organiser.statistics.pooling import PooledColumn, PooledStatistics
-from fluffle.schemas.metadata.table_encoding import Argument
+from fluffle.schemas import UserError
+from fluffle.schemas.metadata.table_encoding import Argument, LearntValues
 from fluffle.worker.data.spellings import categories_of, category_indices
 
 
@@ -37,6 +38,22 @@ def arguments_of(pooled: PooledStatistics) -> dict[str, Any]:
         elif columns:
             arguments[argument] = {column.name: _value(argument, column) for column in columns}
     return arguments
+
+
+def learnt_values(pooled: PooledStatistics) -> LearntValues:
+    """Returns the same by column. Raises: UserError if all sites have withheld a value."""
+    found: LearntValues = {}
+    for column in pooled.inputs():
+        for argument in filter(_to_learn(column).__contains__, get_args(Argument)):
+            is_mark = argument == "mark_missing"
+            value = _may_have_gaps(column) if is_mark else _value(argument, column)
+            if value is None:
+                raise UserError(
+                    f"task.encoding: no site has enough rows to tell {argument}= for the column "
+                    f"{column.name!r}. Write the value into the task, or wait for more rows."
+                )
+            found.setdefault(column.name, {})[argument] = value
+    return found
 
 
 def count_of_inputs(pooled: PooledStatistics) -> int:

@@ -1,44 +1,75 @@
-"""Finds the means and deviations of a study's columns before its run begins."""
+"""Asks the sites before a run for the scales of a study's columns, or for ``task.encoding``."""
 
 import logging
 from pathlib import Path
 
-from fluffle.aggregator.ledger.rollback import first_columns
+from fluffle.aggregator.ledger.rollback import first_columns, first_encoding
 from fluffle.aggregator.ledger.view import read_run_meta
 from fluffle.aggregator.run_context import RunContext
-from fluffle.base.errors import printable
+from fluffle.base.errors import UserError, printable
 from fluffle.broker.admin.organiser_letters import letters_from_sites
+from fluffle.organiser.statistics.pooled_encoding import learnt_values
 from fluffle.organiser.statistics.pooling import PooledStatistics
 from fluffle.organiser.statistics.requests import ask_for_statistics
 from fluffle.schemas import Experiment
+from fluffle.schemas.metadata.table_encoding import LEARNT_VALUES
 from fluffle.schemas.study.proposals import Refusal, StudyStatuses
 from fluffle.schemas.study.statistics import Statistics
-from fluffle.schemas.tables.columns import DeclaredColumn, with_earlier_scales
+from fluffle.schemas.tables.columns import MAX_BYTES, DeclaredColumn, with_earlier_scales
+from fluffle.schemas.tables.task_and_partition import OF_SITES
 
 _log = logging.getLogger(__name__)
 
 #: In seconds: how long the sites may be silent, and when they are asked again at the latest.
 _ANSWER_S = 60.0
 _AGAIN_S = 600.0
+_WITHOUT_DECISION_S = 20.0
 _COMPARE = "To find another unit at a site, run fluffle statistics."
 
 
 def with_scales(run: RunContext, url: str, federation: str) -> Experiment:
-    """Returns the experiment of a new run with a scale for each declared column. Waits for the
-    sites' decisions.
+    """Returns the experiment of a new run with a scale for each declared column, or with its
+    encoding. Waits for the sites' decisions.
     """
     experiment = run.experiment
-    if not experiment.task.columns or read_run_meta(run.folder):  # the ledger has the scales
-        return experiment
-    columns = with_earlier_scales(experiment.task.columns, first_columns(run.folder))
+    needs_encoding = experiment.task.encoding == OF_SITES
+    if not (experiment.task.columns or needs_encoding) or read_run_meta(run.folder):
+        return experiment  # the ledger has the values
+    if needs_encoding:
+        text = first_encoding(run.folder) or _encoding(_pooled(run, url, federation))
+        task = experiment.task.model_copy(update={"encoding": text})
+        return experiment.model_copy(update={"task": task})
+    columns = with_earlier_scales(experiment.task.columns or (), first_columns(run.folder))
     if not any(column.lacks_scale for column in columns):
         _log.info(f"the run asks for no statistics. {_COMPARE}")
     else:
-        pooled = PooledStatistics(_answers(experiment, run.code, url, federation))
-        for difference in pooled.differences() if pooled.answers else ():
-            _log.warning(printable(difference, 2000))
+        pooled = _pooled(run, url, federation)
         columns = tuple(_scaled(one, pooled) if one.lacks_scale else one for one in columns)
     return experiment.model_copy(update={"task": experiment.task.with_columns(columns)})
+
+
+def _pooled(run: RunContext, url: str, federation: str) -> PooledStatistics:
+    pooled = PooledStatistics(_answers(run.experiment, run.code, url, federation))
+    for difference in pooled.differences() if pooled.answers else ():
+        _log.warning(printable(difference, 2000))
+    return pooled
+
+
+def _encoding(pooled: PooledStatistics) -> str:
+    if not pooled.answers:
+        raise UserError("task.encoding: no site has sent statistics. The lines above say why.")
+    values = learnt_values(pooled)
+    if not values:
+        _log.warning("task.encoding has no effect, because the task's reader lacks no value")
+    text = LEARNT_VALUES.dump_json(values)
+    if len(text) > MAX_BYTES:
+        raise UserError(
+            f"task.encoding: the values need more than {MAX_BYTES:,} bytes. Write the longest "
+            "lists of categories into the task: fluffle statistics prints them."
+        )
+    whose = ", ".join(pooled.answers)
+    _log.info(f"the run has the encoding of {whose}: {printable(text.decode(), 400)}")
+    return text.decode()
 
 
 def _answers(
@@ -65,6 +96,8 @@ def _answers(
         )
         # Each request is in the sites' audit logs, so wait for a decision before the next one.
         pause_s = _ANSWER_S if answers.unanswered else _AGAIN_S
+        if experiment.task.encoding:  # these sites have neither
+            pause_s = _WITHOUT_DECISION_S
         letters_from_sites(url, federation, StudyStatuses, wait_s=pause_s, enough=standings.__ne__)
 
 

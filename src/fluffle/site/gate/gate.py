@@ -458,14 +458,12 @@ class Gate:
         return True
 
     def report_health(self, heartbeat: Event, is_logged: bool) -> bool:
-        """As ``report``, for a heartbeat. The policy treats its count of rows as a metric."""
+        """As ``report``, for a heartbeat whose health has passed ``SitePolicy.part_of``."""
         if not self._may_report():
             return False
-        if not self._policy.metric_leaves("bad_rows"):
-            heartbeat = heartbeat.model_copy(update={"bad_rows": None})
         envelope = Envelope.of(heartbeat)
         if not is_logged:
-            facts = heartbeat.model_dump(include={"bad_rows", "is_unreadable"}, exclude_none=True)
+            facts = heartbeat.model_dump(include={"health"}, exclude_none=True)
             self._log("event", envelope, repeats=True, **facts)
         self._port.emit(envelope)
         return True

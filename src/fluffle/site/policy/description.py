@@ -4,6 +4,7 @@ from collections.abc import Iterator
 from decimal import Decimal
 
 from fluffle.schemas.wire.auc_bins import MAX_BINS
+from fluffle.schemas.wire.site_health import COUNTS
 from fluffle.site.policy.rules import AllowedNames, SitePolicy
 
 
@@ -105,8 +106,9 @@ def _of_work(policy: SitePolicy) -> Iterator[str]:
     pauses = "" if policy.has_privacy_budget else pauses
     yield f"reports: that the site is at work, how far a transfer is{pauses}"
     if not policy.has_privacy_budget:
-        rows = ", and how many rows it cannot" if policy.metric_leaves("bad_rows") else ""
-        yield f"  in an endless run without a study, also whether it can read its data{rows}"
+        yield "  in an endless run without a study, also whether it can read its data, and when"
+        counts = ", ".join(filter(policy.metric_leaves, COUNTS))
+        yield f"  they have changed{f'; its numbers of {counts}' if counts else ''}"
     if policy.hours is not None:
         yield f"hours: only {policy.hours.open}"
     for key, limit in policy.traffic.model_dump(exclude_none=True).items():

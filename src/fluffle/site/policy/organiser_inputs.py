@@ -37,7 +37,9 @@ INPUTS = {
         """,
         # The run's seed still makes frozen and personal layers, like weights that it could send.
         # It is the task's seed, too, if neither the policy nor an approved study has one.
-        Authority.BY_SITE: "plan.seed plan.evaluation plan.devices plan.pause_s plan.stops_beyond",
+        Authority.BY_SITE: """
+            plan.seed plan.evaluation plan.devices plan.pause_s plan.stops_beyond plan.hold
+        """,
         Authority.WITHIN_LIMITS: """
             global-model.tensors global-model.version global-model.attempt global-model.final
             global-model.run header.run_id header.run_started header.epoch header.version

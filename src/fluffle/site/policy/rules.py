@@ -112,11 +112,13 @@ from pydantic import (
 
 from fluffle.base.toml_file import read_toml
 from fluffle.schemas import Plan, UserError
+from fluffle.schemas.study.requests import STATISTICS
 from fluffle.schemas.table_base import NonNegative, Positive, Table
 from fluffle.schemas.tables.secure_aggregation import PublicKey
 from fluffle.schemas.tables.update_steps import Clip, Custom, Noise, Sparsify, UpdateStep
 from fluffle.schemas.wire.auc_bins import AucBins
 from fluffle.schemas.wire.field_types import MAX_METRIC, MAX_METRICS
+from fluffle.schemas.wire.site_health import COUNTS, VERDICTS, SiteHealth
 
 #: The tensors into which the steps of [[update]] turn the trainable weights.
 MADE_BY_STEPS = ("sparse/", "range/trainable/", "range/sparse/")
@@ -360,6 +362,11 @@ class SitePolicy(Table):
         return self.statistics.min_count if self.statistics else _MIN_COUNT
 
     @property
+    def trusts_centre(self) -> bool:
+        """Whether the centre may choose the site's rows, their encoding, and its model."""
+        return False
+
+    @property
     def min_held_out(self) -> int:
         """The fewest held-out patients from whom a result may come."""
         if self.evaluation and "min_examples" in self.evaluation.model_fields_set:
@@ -395,6 +402,8 @@ class SitePolicy(Table):
         """Returns the reason why the site must not train with this plan, or "" if the plan is
         allowed.
         """
+        if key := plan.task.needs_trust:
+            return f"a site with a policy chooses its rows and inputs itself, but the run has {key}"
         clips = [step.norm for step in _on_all_values(plan) if isinstance(step, Clip)]
         stds = [step.std for step in _on_all_values(plan) if isinstance(step, Noise)]
         wanted = self.steps
@@ -422,6 +431,10 @@ class SitePolicy(Table):
         if roles and "group" not in roles and (objection := self.objection_to_rows()):
             return objection
         return self.objection_to_variates() if plan.sends_variates else ""
+
+    def objection_to_request(self, subject: str, plan: Plan) -> str:
+        """Returns "", because the table for each subject decides."""
+        return ""
 
     def objection_to_rows(self) -> str:
         """Returns the reason why DP-SGD must not protect only single rows, or ""."""
@@ -470,6 +483,13 @@ class SitePolicy(Table):
     def metric_leaves(self, name: str) -> bool:
         """Returns whether this metric of a training may be sent."""
         return self.privacy is None if self.metrics is None else self.metrics.allows(name)
+
+    def part_of(self, health: SiteHealth, plan: Plan) -> SiteHealth:
+        """Returns what may be sent of a site's health in this run."""
+        kept = [name for name in COUNTS if not self.metric_leaves(name)]
+        kept += ["rows"] if (health.rows or 0) < self.min_count else []
+        kept += [] if self.shares_results(plan) else VERDICTS
+        return health.model_copy(update=dict.fromkeys(kept))
 
     def objection_to_count(self, patients: int) -> str:
         """Returns the reason why no update from so many patients may be sent, or ""."""
@@ -543,6 +563,17 @@ class OpenPolicy(SitePolicy):
     def min_count(self) -> int:
         """0, because such a site has no file in which it could lower the limit."""
         return 0
+
+    @property
+    def trusts_centre(self) -> bool:
+        """True, because such a site belongs to the people who run the centre."""
+        return True
+
+    def objection_to_request(self, subject: str, plan: Plan) -> str:
+        """Such a site gives only statistics, and none in a run that hides its data."""
+        if subject != STATISTICS:
+            return "a site without a policy answers only requests for statistics"
+        return "the run hides the site's data" if _hides_data(plan) else ""
 
     def objection_to(self, plan: Plan) -> str:
         """Returns "", because this policy allows every plan."""

@@ -1,6 +1,7 @@
 """What all parts of a site's service share."""
 
 import shlex
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
@@ -78,8 +79,8 @@ class SiteContext(Supervisor):
             self._current = CurrentModel(current)
         #: The edition of the rows from which the last update has come.
         self.trained_edition: int | None = None
-        #: The run and the number of the version that was judged last.
-        self.judged = ("", -1)
+        #: The run of the version that was judged last, and whether it was held.
+        self._judged = ("", False)
         #: Whether the present child has got ``ExpectGrowth``.
         self._expects_growth = False
         self._decisions_stamp: object = None
@@ -171,10 +172,25 @@ class SiteContext(Supervisor):
         """As ``CurrentModel.judge``. Call this after the task has trained or measured."""
         if self.data and self.data.sources and not self.data.sources.sha256:
             self.data.keep_sides(partial(self.task.ask, plan))  # the task reads as it works
-        self.judged = version.run_id, version.number
-        current = self.current
-        trainer = TrainerProxy(self.task, plan)
-        return current.judge(trainer, version, measured) if current else Verdict()
+        self.note_judged(plan, version.run_id)
+        if (current := self.current) is None:
+            return Verdict()
+        version = replace(version, encoding=plan.task.encoding)
+        if self.is_held(plan):
+            return current.take(version, measured)
+        return current.judge(TrainerProxy(self.task, plan), version, measured)
+
+    def is_held(self, plan: Plan) -> bool:
+        """Returns whether the site uses this plan's version, however good it is."""
+        return bool(plan.hold and self.current and self.gate.policy.trusts_centre)
+
+    def note_judged(self, plan: Plan, run_id: str) -> None:
+        """Note that the site has tried to judge a version of this run."""
+        self._judged = run_id, self.is_held(plan)
+
+    def has_judged(self, model: GlobalModel) -> bool:
+        """Returns whether the site has judged a version of this run since a hold began or ended."""
+        return self._judged == (model.run.run_id, self.is_held(model.plan))
 
     def on_verdict(self, update_id: str, has_counted: bool) -> None:
         """Let the current model follow the run again if the run has accepted changed columns."""

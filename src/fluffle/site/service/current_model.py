@@ -1,9 +1,9 @@
 """Keeps the model that a machine uses at one stable path (``fluffle.base.linked_folder``).
 
 The folder has the files of ``model_store`` and ``version.json``. A version replaces the model
-unless it is clearly worse on the recent held-out rows. A model of another architecture cannot be
-measured, so its stored results stand in. Without a model, the version is compared with untrained
-weights. The files follow a decision within seconds, or later if writing them takes long.
+unless it is clearly worse on the recent held-out rows. A model of another architecture or encoding
+cannot be measured, so its stored results stand in. Without a model, the version is compared with
+untrained weights. The files follow a decision within seconds, or later if writing them takes long.
 """
 
 import json
@@ -80,6 +80,8 @@ class Version:
     clear_loss: float = math.inf
     #: The results with which its files were written.
     stored: Mapping[str, float] = field(default_factory=dict)
+    #: ``task.encoding`` of its run.
+    encoding: str | None = None
 
     def metrics_on(self, trainer: TrainerProxy, rows: Rows | None) -> Mapping[str, float]:
         """Measure the model that the files have. rows: None stands for all."""
@@ -107,6 +109,18 @@ class CurrentModel:
         self._write_at = 0.0
         #: While the site reads other columns, it would misjudge versions and misname their inputs.
         self.is_frozen = False
+        #: The run and the version of the files, if there are any.
+        self._written: tuple[str, int] | None = None
+        with suppress(OSError, ValueError, KeyError):
+            facts = json.loads((link / _FACTS).read_bytes())
+            self._written = facts["run_id"], facts["version"]
+
+    def health_in(self, run_id: str) -> dict[str, int]:
+        """Returns the fields of ``SiteHealth`` that say which model the files have."""
+        if self._written is None:
+            return {}
+        run, version = self._written
+        return {"version_in_use": version} if run == run_id else {"keeps_earlier_model": True}
 
     def on_new_rows(self, recent: Rows | None) -> None:
         """Forget all results. recent: the indices of the recent held-out rows, unless all are."""
@@ -143,14 +157,27 @@ class CurrentModel:
         if why:
             self._say(logging.INFO, f"version {new.number} is clearly worse here: {why}")
         else:
-            self._in_use = new
-            self._unwritten = {
-                "held_out_examples": measured.examples or None,
-                "metrics": defined_metrics(metrics),
-            }
+            self._use(new, measured.examples, metrics)
         number = new.number if not why else old.number if is_of_run else 0
         is_pair = is_of_run and old.number != new.number and not has_separate_model(trainer.plan)
         return Verdict(number, old.number, compared) if is_pair else Verdict(number)
+
+    def take(self, new: Version, measured: HeldOut) -> Verdict:
+        """Use this version from now on, however good it is."""
+        if self.is_frozen:
+            return Verdict()
+        _log.info(f"the run is held at version {new.number}, so this machine uses it")
+        self._lost = self._write_at = 0.0
+        new = replace(new, weights=model_groups(new.weights))
+        self._use(new, measured.examples, measured.metrics)
+        return Verdict(new.number)
+
+    def _use(self, new: Version, examples: int, metrics: Mapping[str, float]) -> None:
+        self._in_use = new
+        self._unwritten = {
+            "held_out_examples": examples or None,
+            "metrics": defined_metrics(metrics),
+        }
 
     def write(self, task: TaskProxy, now: bool = False) -> bool:
         """Update the files if that is due, and return whether it was. now: without a pause."""
@@ -164,7 +191,7 @@ class CurrentModel:
         try:
             with replacing_folder(self.link) as folder:
                 _write(task, plan, version, facts, folder)
-            self._unwritten = None
+            self._unwritten, self._written = None, (version.run_id, version.number)
             if is_first:
                 _log.info(f"this machine's model is in {self.link}, and follows the run")
         except (UserError, OSError) as error:
@@ -182,7 +209,7 @@ class CurrentModel:
 
     def _comparable(self, trainer: TrainerProxy, new: Version, metric: str) -> Version:
         old = self._in_use or _read(self.link)
-        if old is not None and spec(old.weights) != spec(new.weights):
+        if old and (spec(old.weights), old.encoding) != (spec(new.weights), new.encoding):
             old = replace(old, weights={}, state=None) if old.weights else old
             old = old if metric in old.stored else None
         old = old or Version("", 0, model_groups(trainer.initial()))
@@ -231,7 +258,7 @@ class CurrentModel:
         count = f"{len(rows):,} recent" if len(rows) else "the"
         found = f"its {by.name} on {count} held-out examples is {values[0]}"
         if not old.weights:
-            remedy = "To use the new architecture anyway, delete the link and restart the site"
+            remedy = "To use the new model anyway, delete the link and restart the site"
             return f"{found}, but {other} had {values[1]}. {remedy}"
         earlier = ", and an earlier one was better still" if self._lost else ""
         return f"{found}, but {other} has {values[1]}{earlier}"
@@ -260,14 +287,15 @@ def _write(
     (folder / _FACTS).write_text(json.dumps(facts | results, indent=1) + "\n")
     state = {_STATE + name: array for name, array in (version.state or {}).items()}
     with (folder / _WEIGHTS).open("wb") as file:
-        file.writelines(iter_pack({}, version.weights | state))
+        file.writelines(iter_pack({"encoding": version.encoding}, version.weights | state))
 
 
 def _read(link: Path) -> Version | None:
     with suppress(OSError, ValueError, KeyError):
         facts = json.loads((link / _FACTS).read_bytes())
-        arrays = unpack((link / _WEIGHTS).read_bytes())[1] or {}
+        head, found = unpack((link / _WEIGHTS).read_bytes())
+        arrays = found or {}
         state = {k.removeprefix(_STATE): a for k, a in arrays.items() if k.startswith(_STATE)}
         version = Version(facts["run_id"], facts["version"], model_groups(arrays), state or None)
-        return replace(version, stored=facts.get("metrics") or {})
+        return replace(version, stored=facts.get("metrics") or {}, encoding=head.get("encoding"))
     return None

@@ -17,6 +17,7 @@ from fluffle.base.durable_files import make_folders, replace_file
 from fluffle.base.output_files import explain_os_errors
 from fluffle.schemas import Tensors, UserError
 from fluffle.schemas.codec import pack, unpack
+from fluffle.schemas.wire.site_health import COUNTS, SiteHealth
 from fluffle.site.measurements.train_test_overlap import SeenExamples
 from fluffle.site.service.run_provenance import fingerprint
 from fluffle.site.training_process.process import ChildLost, TaskFailed
@@ -45,6 +46,8 @@ class _Known(Value):
     sha256: str = ""
     #: 0 for the run's first rows.
     edition: int = 0
+    #: When these rows were first read, in seconds since 1970.
+    read_at: int | None = None
     #: Those of the run's first reading, or later ones with which an update has counted.
     columns: str | None = None
 
@@ -84,6 +87,13 @@ class GrowingData:
     def edition(self) -> int:
         """Grows with each change of the rows."""
         return self._known.edition
+
+    @property
+    def health(self) -> SiteHealth:
+        """What the last reading has found."""
+        counts = self.sources.model_dump(include={*COUNTS}) if self.sources else {}
+        changed_at = self._known.read_at or self.edition or None
+        return SiteHealth(**counts, changed_at=changed_at, is_unreadable=bool(self.trouble))
 
     @property
     def has_other_columns(self) -> bool:
@@ -156,7 +166,8 @@ class GrowingData:
         # A time is larger than all earlier editions, even if the file was lost in between.
         edition = max(known.edition + 1, int(time.time())) if known.sha256 else 0
         if sha256 != known.sha256:
-            self._known = known.model_copy(update={"sha256": sha256, "edition": edition})
+            facts = {"sha256": sha256, "edition": edition, "read_at": int(time.time())}
+            self._known = known.model_copy(update=facts)
             came_in = dict(zip(self._held_out.tolist(), self._came_in.tolist(), strict=True))
             self._held_out = distinct_hashes(
                 () if test is None else (mark.tobytes() for mark in test)

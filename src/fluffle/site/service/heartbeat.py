@@ -1,4 +1,4 @@
-"""Tells the aggregator of an endless run that the site is there, and can read its data."""
+"""Tells the aggregator of an endless run that the site is there, and how its data are."""
 
 import time
 
@@ -20,15 +20,11 @@ class Heartbeat:
         if model.final or not model.plan.is_endless:
             return
         site = self._site
-        data = site.data if site.follows_data(model.plan) else None
-        event = Event(
-            run=model.run,
-            kind="heartbeat",
-            worker=site.client,
-            slots=1,
-            bad_rows=(data and data.sources and data.sources.bad_rows) or None,
-            is_unreadable=bool(data and data.trouble) or None,
-        )
+        health = None
+        if site.data and site.current and site.follows_data(model.plan):
+            found = site.data.health.model_copy(update=site.current.health_in(model.run.run_id))
+            health = site.gate.policy.part_of(found, model.plan)
+        event = Event(run=model.run, kind="heartbeat", worker=site.client, slots=1, health=health)
         is_repeated = event == self._last
         if is_repeated and time.monotonic() < self._due:
             return

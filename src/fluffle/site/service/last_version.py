@@ -103,10 +103,10 @@ def keep_result(
 
 
 def judge_answered(site: SiteContext, received: ReceivedModel) -> None:
-    """Read the data and judge a version that the site has answered before its restart. A run that
-    rests sends no other one.
+    """Read the data and judge a version that the site has answered before its restart, or at
+    which the run is held. A run that rests sends no other one.
     """
-    site.judged = received.model.run.run_id, received.model.version
+    site.note_judged(received.model.plan, received.model.run.run_id)
     if (whole := site.with_weights(received)) is None:
         return
     model = whole.model

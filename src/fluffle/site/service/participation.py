@@ -111,6 +111,8 @@ class Participation:
 
     def needs_training(self, model: GlobalModel, headers: ModelHeaders) -> bool:
         """Returns whether the site owes an answer to this model."""
+        if self._site.is_held(model.plan):
+            return False  # the hold may be for bad rows, whose update would count after it
         if model.asks_for_weights:
             # The first request is for the evaluator, which needs a task.
             is_asked = model.attempt > 0 or model.plan.task.is_absent

@@ -118,7 +118,8 @@ class RequestHandler:
                 **about | result.line,
             ):
                 return
-            told = f"none: {answer.refusal}" if answer.refusal else "an answer; see the audit log"
+            sent = "an answer; see the audit log" if self._gate.has_audit_log else "an answer"
+            told = f"none: {answer.refusal}" if answer.refusal else sent
             again = " again" if "repeats" in result.line else ""
             _log.info(f"the organiser asked{again} for the {request.subject}, and gets {told}")
             result.line = _as_repetition(result.line)
@@ -131,6 +132,7 @@ class RequestHandler:
         job = None
         may_keep = False
         try:
+            withhold_if(self._gate.policy.objection_to_request(request.subject, request.plan))
             withhold_if(subject.objection(self._gate.policy, request.plan))
             job = RequestJob(self._site, request, partial(self._download, request))
             if kept := self._kept.get(job.basis):

@@ -223,7 +223,7 @@ class SiteService(Service):
         model = newest.model
         if model.asks_for_weights or not self._site.may_read_for(model):
             return
-        if self._site.judged[0] != model.run.run_id:
+        if not self._site.has_judged(model):
             with self._reports.during_request("reading of the data", model.run):
                 judge_answered(self._site, newest)
         self._new_data.tell(model)
@@ -246,9 +246,11 @@ class SiteService(Service):
             _log.info(mismatch.line("this site", "the sender of a letter"))
         if request := Request.of(envelope):
             self._requests.receive(request, run, mismatch)
-        elif self._proposal_handler is not None and (proposal := Proposal.of(envelope)):
+        elif self._proposal_handler is None:
+            return  # studies are for sites with a folder
+        elif proposal := Proposal.of(envelope):
             self._proposal_handler.receive(proposal, mismatch)
-        elif self._proposal_handler is not None and (retraction := Retraction.of(envelope)):
+        elif retraction := Retraction.of(envelope):
             self._proposal_handler.retract(retraction)
         elif mismatch is None:
             _log.info(f"ignored a letter of type {envelope.type}, which cannot be read")

@@ -150,6 +150,9 @@ class Sources(Value):
     sha256: Annotated[str, Field(pattern="^[0-9a-f]{0,64}$")] = ""
     #: How many rows these readers have left out, because a cell cannot be read.
     bad_rows: Annotated[int, Field(ge=0, le=2**40)] = 0
+    #: As in ``SiteHealth``.
+    rows: ExampleCount | None = None
+    unknown_categories: ExampleCount | None = None
 
 
 class Sides(Value):

@@ -36,7 +36,7 @@ from fluffle.worker.files.study_data import match_study_data
 from fluffle.worker.services.turn_answers import sanitise_metrics
 from fluffle.worker.tasks import data_description, registry
 from fluffle.worker.tasks.array_task import ArrayTask
-from fluffle.worker.tasks.data_sources import examples_sha256, paths_of_readers
+from fluffle.worker.tasks.data_sources import count_rows, examples_sha256, paths_of_readers
 from fluffle.worker.tasks.task import Task
 from fluffle.worker.training.interface import Job, LocalTrainer, ScoringTrainer
 from fluffle.worker.training.local_baseline import plan_alone
@@ -113,10 +113,7 @@ class RequestHandler:
                 self._rows = GrowingRows(**dict(request))
                 return protocol.Done()
             case protocol.ListSources():
-                sha256 = examples_sha256(self._task)
-                paths, columns = paths_of_readers(self._task), _listed(self._columns)
-                bad = sum(self._rows.bad_rows.values()) if self._rows else 0
-                return protocol.Sources(paths=paths, sha256=sha256, columns=columns, bad_rows=bad)
+                return self._sources()
             case protocol.TakeSides():
                 return protocol.Sides(sides=self._rows.take_new_sides() if self._rows else {})
             case protocol.Load():
@@ -144,6 +141,18 @@ class RequestHandler:
             case protocol.ReadChunk():
                 return self._scratch.read(request)
         return self._compute(request)
+
+    def _sources(self) -> protocol.Sources:
+        sha256 = examples_sha256(self._task)
+        rows, unknown = count_rows(self._task) if sha256 else (None, None)
+        return protocol.Sources(
+            paths=paths_of_readers(self._task),
+            sha256=sha256,
+            columns=_listed(self._columns),
+            bad_rows=sum(self._rows.bad_rows.values()) if self._rows else 0,
+            rows=rows,
+            unknown_categories=unknown,
+        )
 
     def _count_patients(self, job: Job | None) -> int | None:
         part = "test" if job is None else "dataset"

@@ -6,7 +6,7 @@ from fluffle import Task, read_csv
 
 
 class MyTask(Task):
-    """Predicts the sales from the three other columns."""
+    """Predicts the sales from three other columns."""
 
     loss = "mean_squared_error"
     metrics = ("mean_absolute_error",)
@@ -18,7 +18,8 @@ class MyTask(Task):
 
     @cached_property
     def parts(self):  # self.data_dir is the machine's --data. New rows are read by themselves
-        return read_csv(self.data_dir, target="sales").split(test=0.2)
+        features = ["discount", "warmth", "weekend"]  # so a further column changes nothing yet
+        return read_csv(self.data_dir, target="sales", features=features).split(test=0.2)
 
     def dataset(self):
         return self.parts[0].examples
