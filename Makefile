@@ -180,7 +180,7 @@ install = $(if $(LOCKED),$(@D)/bin/python scripts/install-locked $(2:%=requireme
   && $(PIP) install --no-deps --no-build-isolation --editable .,$(PIP) install --upgrade --editable '.[$(1)]')
 environment = if [ -x $(@D)/bin/pip ]; then scripts/find-python $(@D)/bin/python &> /dev/null \
   || { echo "$(@D) has another Python than 3.14. Run make clean, and repeat your command." >&2; exit 2; }; \
-  else python=$$(scripts/find-python $(PYTHON)) && "$$python" -m venv $(@D); fi
+  else python=$$(scripts/find-python $(PYTHON)) && { [ -x $(@D)/bin/pip ] || "$$python" -m venv $(@D); }; fi
 
 # The two builds of TensorFlow have the same files, so one must go before the other comes.
 $(INSTALLED): pyproject.toml requirements/$(EXTRA).txt

@@ -15,6 +15,8 @@ python=${PYTHON:-$python}
 [ -f "$list" ] || { echo "There is no list $list. Choose one of:" *.txt >&2; exit 2; }
 "$python" -c 'import sys; sys.exit(sys.version_info[:2] != (3, 14))' \
   || { echo "Fluffle needs Python 3.14. Name it, as in PYTHON=python3.14 sh $0" >&2; exit 2; }
+"$python" -c 'import compression.zstd' 2> /dev/null \
+  || { echo "$python was built without Zstandard. Name one of uv or conda-forge, as in PYTHON=… sh $0" >&2; exit 2; }
 $(command -v sha256sum || echo shasum -a 256) --check --quiet SHA256SUMS
 [ ! -d wheels ] || export PIP_NO_INDEX=1 PIP_FIND_LINKS=wheels
 # This folder may still have the wheel of another release.

@@ -25,7 +25,7 @@ jobs:
       matrix:
         stages: ["", newest, oldest chaos]
     steps:
-      - uses: actions/checkout@v6
+      - uses: actions/checkout@v7
         with:
           fetch-depth: 0 # some tests run the previous release
       - uses: ./.github/stages
@@ -38,7 +38,7 @@ jobs:
     outputs:
       names: ${{ steps.list.outputs.names }}
     steps:
-      - uses: actions/checkout@v6
+      - uses: actions/checkout@v7
       - id: list
         run: echo "names=$(.ci/run --parts | jq --raw-input . | jq --slurp --compact-output .)" >> "$GITHUB_OUTPUT"
 
@@ -51,7 +51,7 @@ jobs:
       matrix:
         part: ${{ fromJSON(needs.parts.outputs.names) }}
     steps:
-      - uses: actions/checkout@v6
+      - uses: actions/checkout@v7
         with:
           fetch-depth: 0
       - uses: ./.github/stages
@@ -74,8 +74,8 @@ jobs:
       PYTHON: python
       RABBITMQ_TAG: ${{ matrix.rabbitmq }}
     steps:
-      - uses: actions/checkout@v6
-      - uses: actions/setup-python@v6
+      - uses: actions/checkout@v7
+      - uses: actions/setup-python@v7
         with:
           python-version-file: .python-version
       - run: .ci/run ${{ matrix.stages }}

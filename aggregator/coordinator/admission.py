@@ -12,6 +12,8 @@ from dataclasses import dataclass
 from itertools import chain
 from pathlib import Path
 
+import numpy as np
+
 from fluffle.aggregator.coordinator.buffer import Buffer
 from fluffle.aggregator.coordinator.data_changes import DataChanges
 from fluffle.aggregator.coordinator.drift import Drift
@@ -22,7 +24,7 @@ from fluffle.aggregator.coordinator.outliers import OutlierDetector
 from fluffle.aggregator.coordinator.rejection_groups import UNUSED
 from fluffle.aggregator.coordinator.site_columns import SiteColumns
 from fluffle.aggregator.coordinator.turns import Turns
-from fluffle.aggregator.strategies.extras import with_extras
+from fluffle.aggregator.strategies.extras import is_built_in, with_extras
 from fluffle.base.checkpoint_fields import saved_fields
 from fluffle.base.command_lines import option
 from fluffle.schemas import (
@@ -46,6 +48,8 @@ from fluffle.schemas.wire.rejection_reasons import REASONS
 
 #: The name of a tensor: its group, then up to eight parts, because a strategy may add parts.
 _MODEL_NAME = re.compile(r"(trainable|non_trainable)(/[A-Za-z0-9_.-]{1,100}){1,8}")
+#: Begins the name of an array with infinities, which travels as the bits of its numbers.
+_OF_BITS = ("non_trainable/--float", "non_trainable/--bfloat")
 #: A site is shut out after this many rejections in a row.
 _STALEMATE = 3
 
@@ -150,6 +154,7 @@ class UpdateAdmission:
         self._rejects_long = self._measures and experiment.privacy is None
         self._is_endless = experiment.experiment.is_endless
         self._any_extras = any_extras
+        self._copies_integers = is_built_in(experiment)
         self._widens = experiment.participation.lora_ranks is not None
         self._takes_submodels = takes_submodels or self._widens
 
@@ -181,6 +186,8 @@ class UpdateAdmission:
         update, reason = restore_update(update, rules.steps, expected, rules.code)
         if reason is not None:
             return reason
+        if self._copies_integers and changed_integers(update.tensors, base):
+            return "changed_integers"
         if self._measures:
             norms = norms or norms_of(update.tensors, model, rules.sends)
         record = UpdateRecord.of(update, version - update.base_version, norms)
@@ -332,6 +339,18 @@ def restore_update(
     if not all_finite(tensors):
         return update, "not_finite"
     return update.model_copy(update={"tensors": tensors}), None
+
+
+def changed_integers(tensors: Tensors, model: Tensors) -> str:
+    """Returns the name of an array that a built-in strategy would take from this client alone, or
+    "". A single value is a layer's counter, for which any client's will do.
+    """
+    for name, array in model.items():
+        if name.startswith("trainable/") or array.size == 1 or name.startswith(_OF_BITS):
+            continue
+        if name in tensors and not (is_float(array) or np.array_equal(tensors[name], array)):
+            return name
+    return ""
 
 
 def is_model(tensors: Tensors) -> bool:

@@ -14,6 +14,7 @@ OF_THE_TRAINING = (
     "wrong_kind",
     "wrong_shape",
     "other_columns",
+    "changed_integers",
     "no_examples",
     "too_many_examples",
     "too_long",

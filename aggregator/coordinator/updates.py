@@ -10,6 +10,7 @@ must match its counted updates, the model names it.
 from collections.abc import Iterator
 
 from fluffle.aggregator.coordinator import failures, rounds, versions
+from fluffle.aggregator.coordinator.admission import changed_integers
 from fluffle.aggregator.coordinator.effects import Effect, Hold, Reject, RejectBuffer, UpdateRecord
 from fluffle.aggregator.coordinator.partial_checkpoints import save_buffer
 from fluffle.aggregator.coordinator.rejection_groups import ADVICE, OF_THE_TRAINING, OF_THEIR_TIME
@@ -77,6 +78,12 @@ def _reject(run: Run, update: ClientUpdate, reason: str, now: float) -> Iterator
     detail = run.admission.misfit(update, run.buffer) if reason == "wrong_shape" else ""
     if reason == "other_columns":
         detail = run.admission.columns.misfit(update)
+    if reason == "changed_integers":
+        name = changed_integers(update.tensors, run.buffer.model).partition("/")[2]
+        detail = (
+            f"the client changes {name or 'an array'}, whose integers or booleans have no mean. "
+            "Give it floats, let each client keep its own, or write a strategy that combines them"
+        )
     yield Reject(update.update_id, reason, detail)
     if reason in OF_THE_TRAINING or reason in OF_THEIR_TIME:
         rounds.note_time(run, update, now)

@@ -16,6 +16,7 @@ RECORDS = (
     *("architecture.json", "baselines.json", "clients.json", "confusion.json", "environment.json"),
     *("findings.json", "hosts.json", "live.json", "patients.json", "provenance.json"),
     *("summary.json", "events.jsonl", ".inputs.json", "sweep.json", "halving.json", "failed.txt"),
+    ".task-files.json",
 )
 _MODELS = ("model", "best", "last", "*trained", "shared*", "version-*", "*-of-client-*")
 _OF_MODELS = (".keras", ".safetensors", ".npz", ".savedmodel", ".names.json", ".encoding.json")

@@ -20,6 +20,7 @@ from typing import Any
 from pydantic import TypeAdapter
 
 from fluffle.aggregator.ledger.earlier import log_unrecorded, unrecorded_stage, with_split_rules
+from fluffle.aggregator.ledger.task_files import changed_task_file
 from fluffle.aggregator.run_context import RunContext
 from fluffle.base.command_lines import another_folder
 from fluffle.base.durable_files import make_folders, replace_file
@@ -142,6 +143,11 @@ def describe_change(run: RunContext, meta: dict[str, str]) -> str | None:
             )
             if stage.data.split_rules == 1:
                 change += " (if only split() differs since 0.5.0, set FLUFFLE_SPLIT_RULES=1)"
+        if change is None and (name := changed_task_file(run.folder)):
+            change = (
+                f"{printable(name, 300)} was changed after the run in {run.folder} had started, "
+                "and the task's train() reads such files. Restore it"
+            )
         if change is None and (difference := stage.other_task(run.trial, run.surroundings)):
             change = (
                 f"The task was changed after the run in {run.folder} had started: "

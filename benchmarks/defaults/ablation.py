@@ -79,7 +79,7 @@ RULES = {
         partial(lead, "few at work"),
     ),
     "not with running statistics": (
-        (round_step, "_has_statistics", lambda _: False),
+        (round_step, "_statistics_move", lambda *_: False),
         "Keras, 2 of 10 leave: accuracy",
         resnet,
     ),

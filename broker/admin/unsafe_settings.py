@@ -29,7 +29,7 @@ from fluffle.broker.topology import (
 HOLD_MS = 600_000
 #: The newest machine version for quorum queues in some releases of RabbitMQ. On a server of another
 #: release, the queues' versions are only compared with each other.
-_MACHINES = {"4.0": 5, "4.3": 8}
+_MACHINES = {"4.0": 5, "4.3": 8, "4.4": 9}
 #: How many times to read the state of a queue, once a second. By default, a broker checks its
 #: queues every five seconds.
 _LOOKS = 7

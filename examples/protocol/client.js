@@ -25,7 +25,7 @@ function update({ run, version, plan: { sends }, tensors, data }) {
 const order = ({ run, version, attempt }) => [run.run_started, run.epoch, version, attempt];
 const age = (one, other) => order(one).map((n, i) => n - order(other)[i]).find(Boolean) ?? 0;
 
-amqp.connect(url.href).then(async (connection) => {
+amqp.connect(url.href, { keepAlive: true, keepAliveDelay: 60_000 }).then(async (connection) => {
   connection.on("close", () => { console.error("the connection has ended"); process.exit(1); });
   const channel = await connection.createChannel();
   const mailbox = `${prefix}.worker.${name}.${randomUUID()}`;

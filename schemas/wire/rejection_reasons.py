@@ -47,6 +47,7 @@ REASONS: Mapping[str, str] = {
     "late": "the update came after its round, or after its client's last planned training",
     "unused": "the run had ended when the update arrived",
     "wrong_shape": "the update has other names, dtypes or shapes than the model",
+    "changed_integers": "the client changes an array of integers or booleans, which has no mean",
     "other_columns": "the site's table has other columns than the others', or another order",
     "evaluated": "this version already has the largest allowed number of evaluators",
     "too_long": (

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import logging
 import os
+import sys
 import threading
+import traceback
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
 from pathlib import Path
@@ -134,6 +136,7 @@ def run(
     from fluffle.monitor.participation_warnings import participation_warnings, with_names
     from fluffle.monitor.terminal_display import Display
 
+    _refuse_second_import()
     warn_of_missing()
     resolved = resolve(source, overrides, None if code is None else Path(code), Folders(data, out))
     if clock == "real" and (workers or hosts or broker != "embedded") and resolved.is_here:
@@ -190,6 +193,16 @@ def run(
         for warning in filter(None, [*participation_warnings(named), decline]):
             _log.warning("%s", warning)
     return made
+
+
+def _refuse_second_import() -> None:
+    """A process of ``multiprocessing`` imports the script again, under this name."""
+    for frame, _ in traceback.walk_stack(sys._getframe()):
+        if (frame.f_code.co_name, frame.f_globals.get("__name__")) == ("<module>", "__mp_main__"):
+            raise UserError(
+                "multiprocessing has imported this script again, which would start a second run. "
+                'Put the call of fl.run under if __name__ == "__main__":'
+            )
 
 
 def _usable(trackers: Sequence[Tracker]) -> list[Tracker]:

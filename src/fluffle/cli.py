@@ -22,6 +22,12 @@ def main() -> None:
         _main()
     except KeyboardInterrupt:
         sys.exit(130)
+    except ModuleNotFoundError as error:
+        if error.name != "_zstd":  # Python leaves it out if it is built without the headers
+            raise
+        remedy = "Install Fluffle with a Python of uv or conda-forge."
+        print(f"fluffle: {sys.executable} lacks Zstandard. {remedy}", file=sys.stderr)
+        sys.exit(2)
 
 
 def _main() -> None:

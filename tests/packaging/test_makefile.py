@@ -68,6 +68,24 @@ def test_a_python3_that_is_too_old_is_passed_over(tmp_path: Path) -> None:
     assert "needs Python 3.14" in named.stderr
 
 
+def test_without_a_python_a_package_manager_gets_one(tmp_path: Path) -> None:
+    (tmp_path / "uv").write_text('#!/bin/sh\necho "$@" > called; echo installed\n')
+    (tmp_path / "uv").chmod(0o755)
+    (tmp_path / "uname").symlink_to(shutil.which("uname"))
+    script, path = ROOT / "scripts" / "find-python", {"PATH": str(tmp_path)}
+    done = subprocess.run([script], cwd=tmp_path, env=path, capture_output=True, text=True)
+    assert (done.stdout, done.stderr.count("\n")) == (".venv/bin/python\n", 1)
+    assert (tmp_path / "called").read_text() == "venv --seed --python 3.14 .venv\n"
+
+
+def test_a_python_without_zstandard_gets_one_line() -> None:
+    program = "import sys; sys.modules['_zstd'] = None; from fluffle.cli import main; main()"
+    words = [sys.executable, "-c", program, "run", "mnist"]
+    done = subprocess.run(words, capture_output=True, text=True)
+    assert (done.returncode, done.stderr.count("\n")) == (2, 1)
+    assert "lacks Zstandard" in done.stderr
+
+
 @pytest.mark.parametrize(
     ("tool", "command"),
     [
@@ -77,7 +95,7 @@ def test_a_python3_that_is_too_old_is_passed_over(tmp_path: Path) -> None:
         ("python3", "python3 -m pip install"),
     ],
 )
-def test_without_a_python_the_command_for_one_is_printed(
+def test_if_no_python_can_be_had_the_command_for_one_is_printed(
     tool: str, command: str, tmp_path: Path
 ) -> None:
     (tmp_path / tool).symlink_to(shutil.which("false"))

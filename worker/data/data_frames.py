@@ -3,7 +3,7 @@
 import logging
 from collections.abc import Sequence
 from decimal import Decimal
-from numbers import Real
+from numbers import Integral, Real
 from typing import Any
 
 import numpy as np
@@ -124,7 +124,9 @@ def _numeric_pandas(frame: Any) -> Any:
 
 
 def _as_numbers(cells: NDArray[Any]) -> NDArray[Any] | None:
-    """Returns an array of numbers, or None if a cell is no number. Objects become floats."""
+    """Returns an array of numbers, or None if a cell is no number. Objects become floats,
+    unless they are whole numbers that need more than float32.
+    """
     if not cells.dtype.hasobject:
         return cells if cells.dtype.kind in "biuf" else None
     kinds = {*map(type, cells.flat)}
@@ -134,7 +136,11 @@ def _as_numbers(cells: NDArray[Any]) -> NDArray[Any] | None:
     if missing:
         are_missing = np.array([type(cell) in missing for cell in cells.flat])
         cells = np.where(are_missing.reshape(cells.shape), np.nan, cells)
-    return narrowed(cells.astype(np.float64))
+    numbers = narrowed(cells.astype(np.float64))
+    are_whole = all(issubclass(kind, Integral | np.bool_) for kind in kinds)
+    if numbers.dtype != np.float32 and are_whole:  # a model would round floats to its own dtype
+        return cells.astype(np.int64)
+    return numbers
 
 
 def as_array(values: Any, source: str) -> NDArray[Any]:

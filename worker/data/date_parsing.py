@@ -49,6 +49,10 @@ _REMEDY = (
 )
 
 
+class UnlikeTimes(UserError):
+    """A time is not written like the others, or as the format says."""
+
+
 def as_times(values: NDArray[Any], source: str, form: str | None = None) -> NDArray[Any]:
     """Returns texts as numbers or seconds, and other times as they are.
 
@@ -70,7 +74,7 @@ def as_times(values: NDArray[Any], source: str, form: str | None = None) -> NDAr
     times = max(readings, key=len)
     if len(times) < len(texts):
         wrong = printable(texts[len(times)], 40)
-        raise UserError(f"{source}: {wrong!r} is no time, or unlike the others. {_REMEDY}")
+        raise UnlikeTimes(f"{source}: {wrong!r} is no time, or unlike the others. {_REMEDY}")
     for other in readings:
         if len(other) == len(times) and (other != times).any():
             unclear = printable(texts[np.argmax(other != times)], 40)
@@ -97,7 +101,7 @@ def _parse_with_format(texts: list[str], source: str, form: str) -> NDArray[np.f
     if len(times) < len(texts):
         if form != _NUMBER:
             _check_format(form)
-        raise UserError(
+        raise UnlikeTimes(
             f"{source}: {printable(texts[len(times)], 40)!r} does not fit time_format={form!r}. "
             "Correct one of them. Dates such as 2024-12-31 need no format. The format of "
             "31/12/2024 23:59 is '%d/%m/%Y %H:%M'."

@@ -6,7 +6,9 @@ Files that only compiled code opens are not noticed.
 
 import os
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
 from pathlib import Path
 from typing import Any
 
@@ -19,11 +21,35 @@ _MAX_FILES = 10_000
 _opened: dict[str, None] = {}
 _given: set[str] = set()
 _outputs: set[str] = set()
+#: The files of any kind that were opened inside ``reading_for_task``.
+_of_task: set[str] = set()
+_IS_TASK = ContextVar("is_task", default=False)
+_CODE = (".py", ".pyc", ".so")
+_SYSTEM = (sys.prefix + os.sep, sys.base_prefix + "/lib", "/proc/", "/sys/", "/etc/", "/usr/share/")
 
 
 def watch_reading() -> None:
     """From now on, remember the files that this process opens for reading."""
     sys.addaudithook(_on_event)
+
+
+@contextmanager
+def reading_for_task() -> Iterator[None]:
+    """Inside this context, a task's own code reads its data."""
+    token = _IS_TASK.set(True)
+    try:
+        yield
+    finally:
+        _IS_TASK.reset(token)
+
+
+def take_task_files() -> list[Path]:
+    """Returns the files with an ending that a task has read since the last call, except those of
+    packages and of the system.
+    """
+    names = [_of_task.pop() for _ in range(len(_of_task))]
+    files = (Path(name) for name in names if not (name.startswith(_SYSTEM) or "-packages/" in name))
+    return [file for file in files if file.suffix not in ("", *_CODE) and file.is_file()]
 
 
 def note_input(path: Path) -> None:
@@ -61,7 +87,11 @@ def _on_event(event: str, arguments: tuple[Any, ...]) -> None:
         return
     try:
         name = os.fsdecode(arguments[0])
-        if name.lower().endswith(_SUFFIXES) and not arguments[2] & (os.O_WRONLY | os.O_RDWR):
+        if arguments[2] & (os.O_WRONLY | os.O_RDWR):
+            return
+        if _IS_TASK.get() and len(_of_task) < _MAX_FILES:
+            _of_task.add(os.path.abspath(name))
+        if name.lower().endswith(_SUFFIXES):
             _opened[os.path.abspath(name)] = None
             if len(_opened) > _MAX_FILES:
                 del _opened[next(iter(_opened))]

@@ -69,7 +69,7 @@ def aggregator(
     from fluffle.commands.service import connect, exit_on_sigterm, metrics_endpoint, wait_for_signal
     from fluffle.commands.summary import STOPPED, exit_with_status, print_json
     from fluffle.config.lookup import load_source
-    from fluffle.config.task_defaults import require_learning_rate
+    from fluffle.config.task_defaults import require_clients, require_learning_rate
     from fluffle.monitor.prometheus import AggregatorMetrics
     from fluffle.monitor.tracking import tracked, trackers
     from fluffle.organiser.run_at_sites import Federation, check_can_lead, summary_of
@@ -84,8 +84,9 @@ def aggregator(
 
     context.with_resource(started_by(command_words(context, without="out")))
     experiment, code = load_source(file, settings or [], os.environ)
-    if "experiment" not in read_run_meta(out):  # a run that has begun has its rate
+    if "experiment" not in read_run_meta(out):  # a run that has begun has these values
         require_learning_rate(experiment, code)
+        require_clients(experiment)
     warn_of_final_model(experiment)
     run = RunContext(
         experiment, out, code=code, accept_changes=accept_changes, shared_state=shared_state

@@ -1,5 +1,6 @@
-"""The defaults of a ``language_task`` with which an earlier release has begun a run."""
+"""The defaults with which an earlier release has begun a run."""
 
+import json
 from pathlib import Path
 
 
@@ -10,6 +11,14 @@ def began_without_defaults(out: str | Path | None) -> bool:
 
     firsts = (stage for folder in _runs_in(out) for stage in stages_of(folder, {})[:1])
     return any(getattr(stage.data.of_model, "inputs", None) != INPUTS for stage in firsts)
+
+
+def began_with_ten_clients(out: str | Path | None) -> bool:
+    """Up to 0.10.0, only the first ten owners trained unless ``task.clients`` was set."""
+    from fluffle.aggregator.ledger.view import read_run_meta
+
+    stored = (read_run_meta(folder).get("experiment") for folder in _runs_in(out))
+    return {json.loads(text)["task"]["clients"] for text in stored if text} == {10}
 
 
 def defaults_as_begun(out: str | Path | None) -> dict[str, float]:

@@ -246,7 +246,10 @@ def _explain(error: ErrorDetails, document: Mapping[str, Any]) -> str:
     if error["type"] == "missing":
         return f"{where} is missing{_FOR_PATIENTS if where == 'privacy.noise_multiplier' else ''}"
     if error["type"] == "value_error" and "ctx" in error:
-        return str(error["ctx"]["error"])
+        said = str(error["ctx"]["error"])
+        if not said.startswith("must "):  # the other texts name their keys
+            return said
+        return f"{where} = {_shown(error['input'])}: {_number_in(path, error['input']) or said}"
     if error["type"] == "too_long":
         most = error["ctx"]["max_length"]
         return f"{where} has {len(error['input']):,} entries, but at most {most:,} are possible"

@@ -192,6 +192,8 @@ def plain_value(value: Any, key: str = "") -> Any:
         advice = advice_for_object(value) or advice
     if (keys := keys_for(word)) and not keys[0].endswith(f".{word}"):
         advice = f"Fluffle's key for {word} is {' or '.join(keys)}."
+    if type(value).__name__ == "ReduceLROnPlateau":  # of PyTorch or Keras
+        advice = "Fluffle's keys for it are aggregation.plateau_patience and plateau_factor."
     if callable(value) and word in ("learning_rate", "version_schedule"):
         advice = (
             "For any function of the version, pass fl.run the argument learning_rate=lambda "

@@ -7,10 +7,13 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from fluffle.config.earlier import began_without_defaults, defaults_as_begun
+import numpy as np
+from pydantic import ValidationError
+
+from fluffle.config.earlier import began_with_ten_clients, began_without_defaults, defaults_as_begun
 from fluffle.plugins import user_code
 from fluffle.plugins.code_files import files_of
-from fluffle.schemas import Experiment, UserError
+from fluffle.schemas import Experiment, Plan, UserError
 
 _log = logging.getLogger(__name__)
 
@@ -38,6 +41,48 @@ def add_task_defaults(
             made = _settings_in_file(name, code, folders.data)
     _partition_by_owner(document, made)
     _add_defaults(document, given, made, folders.out if folders else None)
+    if folders and _lacks_count_of_owners(document) and not began_with_ten_clients(folders.out):
+        with suppress(UserError, ValidationError):  # the run's checks report it, with its place
+            if owners := _count_owners(Experiment.model_validate(document), code, folders.data):
+                document["task"]["clients"] = owners
+
+
+def require_clients(experiment: Experiment) -> None:
+    """Refuse a natural partition without a number, in a command that does not read the data."""
+    if _lacks_count_of_owners(experiment.model_dump(exclude_unset=True)):
+        raise UserError(
+            "with partition.kind = 'natural', each owner in the data is a client, but this command "
+            "does not read the data. Set task.clients to the number of owners."
+        )
+
+
+def _lacks_count_of_owners(document: dict[str, Any]) -> bool:
+    task, partition = document.get("task"), document.get("partition")
+    if not (isinstance(task, dict) and isinstance(partition, dict)) or "clients" in task:
+        return False
+    return partition.get("kind") == "natural" and user_code.is_custom(str(task.get("name")))
+
+
+def _count_owners(experiment: Experiment, code: Path, data: str | Path | None) -> int:
+    """A task's file is imported in another process, because no framework is set up here yet."""
+    from fluffle.executors.factory import make_executor
+
+    place = None if data is None else Path(data).resolve()
+    if not experiment.task.clients or experiment.task.name.startswith(f"{user_code.HERE}:"):
+        return experiment.task.clients and _owners_in(experiment, code, place)
+    with make_executor(1) as executor:
+        count: int = executor.submit(_owners_in, experiment, code, place).result()
+    return count
+
+
+def _owners_in(experiment: Experiment, code: Path, data: Path | None) -> int:
+    from fluffle.worker.tasks.registry import DATA, load_task, users_code
+
+    data = data or (Path(os.environ[DATA]) if DATA in os.environ else None)
+    task = load_task(Plan.of(experiment, "delta", code=code, data=data), is_shared=False)
+    with users_code(task):
+        owners = task.owners()
+    return 0 if owners is None else len(np.unique(np.asarray(owners)))
 
 
 def require_learning_rate(experiment: Experiment, code: Path) -> None:

@@ -1,5 +1,6 @@
 """The program of a process that ``ProcessExecutor`` has started."""
 
+import multiprocessing
 import os
 import signal
 import sys
@@ -35,6 +36,8 @@ def main() -> None:
         os.set_inheritable(descriptor, False)
     # The process has its own group, so this also ends the processes that a user's code started.
     stop_with_parent(parent, lambda: os.killpg(0, signal.SIGKILL))
+    if sys.platform == "linux":  # only a fork has the classes of a script that was not run here
+        multiprocessing.set_start_method("fork")
     connection = Connection(descriptors[0])
     calls = SharedMemory(descriptors[1])
     answers = SharedMemory(descriptors[2])

@@ -1,9 +1,14 @@
 """Pickles the objects of a script on which cloudpickle fails."""
 
 from annotationlib import Format, ForwardRef, get_annotations
-from functools import cache, lru_cache
+from contextlib import suppress
+from functools import cache, lru_cache, wraps
 from types import FunctionType
 from typing import Any, TypeAliasType
+
+import cloudpickle
+
+from fluffle.base.signatures import signature_of
 
 _CACHED = type(cache(len))
 
@@ -18,6 +23,13 @@ def reduce_script_object(value: Any) -> Any:
     if isinstance(value, _CACHED):
         function: Any = value.__wrapped__
         if value.__module__ == "__main__" or "<locals>" in getattr(function, "__qualname__", ""):
+            takes_nothing = (
+                isinstance(function, FunctionType) and not signature_of(function).parameters
+            )
+            if takes_nothing and value.cache_info().currsize:
+                # A new call may draw other random numbers, such as another split.
+                with suppress(Exception):  # what cannot be pickled is computed again
+                    return _computed, (function, cloudpickle.dumps(value()))
             return _cached, (function, value.cache_parameters())
     return NotImplemented
 
@@ -36,6 +48,10 @@ def with_quoted_annotations(function: FunctionType) -> FunctionType:
         setattr(twin, name, getattr(function, name))
     twin.__annotations__ = get_annotations(function, format=Format.STRING)
     return twin
+
+
+def _computed(function: Any, result: bytes) -> Any:
+    return cache(wraps(function)(lambda: cloudpickle.loads(result)))
 
 
 def _cached(function: Any, parameters: dict[str, Any]) -> Any:

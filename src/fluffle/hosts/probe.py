@@ -18,7 +18,7 @@ from typing import Any
 
 def _python() -> dict[str, Any]:
     version = f"{sys.version_info[0]}.{sys.version_info[1]}"
-    for needed in ("sqlite3", "ssl", "venv"):
+    for needed in ("sqlite3", "ssl", "venv", *["compression.zstd"] * (sys.version_info >= (3, 14))):
         import_module(needed)
     packages: dict[str, str] = {}
     for package in metadata.distributions():

@@ -7,13 +7,14 @@ files as a worker. A module that is imported only with ``importlib`` is not foun
 import ast
 import hashlib
 import inspect
+import os
 import re
 import site
 import sys
 import textwrap
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from functools import lru_cache
+from functools import cache, lru_cache
 from importlib.machinery import PathFinder
 from pathlib import Path
 
@@ -212,4 +213,16 @@ def is_installed(module: str) -> bool:
     if is_reserved(top):
         return True
     spec = PathFinder.find_spec(top, [*site.getsitepackages(), site.getusersitepackages()])
-    return spec is not None and spec.origin is not None
+    if spec is not None and spec.origin is not None:
+        return True
+    return any(top in _installed_in(os.path.abspath(folder)) for folder in sys.path)
+
+
+@cache
+def _installed_in(folder: str) -> frozenset[str]:
+    """Returns the packages that pip has put into a folder outside site-packages, as with --target
+    or a cluster's modules. The same folder may have a user's files.
+    """
+    records = () if folder.endswith("-packages") else Path(folder).glob("*.dist-info/RECORD")
+    lines = (line for file in records for line in file.read_text("utf-8", "replace").splitlines())
+    return frozenset(re.split(r"[/.,]", line, maxsplit=1)[0] for line in lines)

@@ -14,8 +14,10 @@ from typing import TYPE_CHECKING, Any
 from fluffle.aggregator.ledger.disk import is_disk_error, write_error
 from fluffle.aggregator.ledger.experiment_and_environment import record_device, record_inputs
 from fluffle.aggregator.ledger.summary import stored_summary, with_result
+from fluffle.aggregator.ledger.task_files import record_task_files
 from fluffle.aggregator.run_context import RunContext
 from fluffle.aggregator.service import AggregatorService
+from fluffle.base.input_files import take_task_files
 from fluffle.base.signals import stop_on_signal
 from fluffle.config.device_files import check_table_sizes
 from fluffle.helper.service import check_helper_key, own_helper, serve_in_thread
@@ -75,6 +77,7 @@ def run_here(
             group = None
         else:
             service, group = _with_workers(run, placement, display, stack)
+        take_task_files()  # those of a run that has failed
         started = time.perf_counter()
         try:
             with tracked(service, trackers):
@@ -88,6 +91,7 @@ def run_here(
             record_device(folder, device)
         with suppress(OSError):  # a client's file may be opened only when it trains
             record_inputs(folder)
+            record_task_files(folder, run.data or run.code)
         summary = read_summary(folder, memory.peak_mb)
     del group  # its trainers would keep their models while the files are saved
     if summary["status"] == "finished":

@@ -14,6 +14,7 @@ from typing import Any
 import numpy as np
 
 from fluffle.base.global_random import has_torch
+from fluffle.base.input_files import reading_for_task
 from fluffle.base.logs import WarnOnce
 from fluffle.base.signatures import signature_of
 from fluffle.schemas import Plan, Tensors, UserError
@@ -156,7 +157,9 @@ class ArrayTrainer(LocalTrainer):
         wanted = self._spec if job.submodel is None else spec(own_arrays(model_groups(base)))
         given = self._to_task_arrays(base, wanted), job.client, rng, _own_state(job.state)
         wants = self._optional_arguments(base, job)
-        with users_code(self._task):
+        # The examples of a dataset() are compared by their values.
+        has_own_files = type(self._task).dataset is ArrayTask.dataset
+        with users_code(self._task), reading_for_task() if has_own_files else nullcontext():
             made: Any = self._task.train(*given, **wants)
         if not isinstance(made, tuple) or len(made) not in (4, 5):
             raise UserError("train() must return (weights, examples, metrics, state)")

@@ -166,6 +166,14 @@ class ColumnReader:
         """Returns each row's client, group or time as the file spells them."""
         words, rows = self._coded_names()
         names: NDArray[np.str_] = np.array(words, np.str_)[rows]
+        if pa.types.is_float32(self._cells.type):
+            is_long = np.abs(self._cells.to_numpy()) > EXACT_IN_FLOAT32
+            if is_long.any():
+                self._refuse(
+                    int(np.argmax(is_long)),
+                    f"the column is float32, which has rounded this long number, so several "
+                    f"{kind}s may now have the same name. Export it as integers or as text.",
+                )
         if name := min(filter(SHORTENED.fullmatch, words), default=None):
             self._refuse(
                 int(np.argmax(names == name)),

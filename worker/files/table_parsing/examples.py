@@ -1,6 +1,7 @@
 """Reads the examples of one or several tables, and joins them."""
 
 import re
+from bisect import bisect
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -17,7 +18,7 @@ from fluffle.schemas.metadata.table_encoding import TableFormat
 from fluffle.worker.data.alignment import description_of
 from fluffle.worker.data.client_data import ClientData, empty_client_warnings
 from fluffle.worker.data.column_summaries import client_skew_warnings
-from fluffle.worker.data.date_parsing import as_single_times, as_times, time_warnings
+from fluffle.worker.data.date_parsing import UnlikeTimes, as_single_times, as_times, time_warnings
 from fluffle.worker.data.declared_classes import encode_classes, numbering_warnings
 from fluffle.worker.data.description import checksum_of
 from fluffle.worker.data.growing_rows import growing_rows
@@ -267,7 +268,7 @@ def _join_files(source: TableSource, wanted: ColumnRequest, reading: _Reading) -
         times = as_single_times(np.concatenate([part.times for part in parts]), wanted.time_format)
     elif wanted.time:
         texts = np.concatenate([part.times for part in parts])
-        times = as_times(texts, f"{path}, column {wanted.time!r}", wanted.time_format)
+        times = _times_of(parts, texts, wanted)
         reading.doubts += time_warnings(texts, times, wanted.time, wanted.time_format)
     data = replace(
         ClientData.by_name(x, y, clients, path, classes),
@@ -280,6 +281,37 @@ def _join_files(source: TableSource, wanted: ColumnRequest, reading: _Reading) -
     reading.doubts += class_code_warnings(wanted, data)
     reading.doubts += group_warnings(wanted, data, dropping)
     return data
+
+
+def _times_of(
+    parts: Sequence[_Part], texts: NDArray[np.str_], wanted: ColumnRequest
+) -> NDArray[Any]:
+    """Raises: UserError that names the first file whose times do not fit those before it."""
+
+    def read(files: int) -> NDArray[Any]:
+        count = sum(len(part.times) for part in parts[:files])
+        source = f"{parts[files - 1].file}, column {wanted.time!r}"
+        return as_times(texts[:count], source, wanted.time_format)
+
+    def is_refused(files: int) -> bool:
+        try:
+            read(files)
+        except UnlikeTimes:
+            return True
+        except UserError:  # a later file may show which part is the day
+            return False
+        return False
+
+    try:
+        return read(len(parts))
+    except UnlikeTimes:
+        files = bisect(range(1, len(parts)), False, key=is_refused) + 1
+    if files > 1:
+        raise UserError(
+            f"{parts[files - 1].file}, column {wanted.time!r}: not all times are written like "
+            f"{str(texts[0])!r} in {parts[0].file.name}. Write them in the same way in all files."
+        )
+    return read(1)
 
 
 def _check_like_classes(y: NDArray[np.str_], wanted: ColumnRequest, path: str) -> None:

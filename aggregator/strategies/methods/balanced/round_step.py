@@ -13,8 +13,8 @@ A momentum helps a descent on one loss, and harms much else that FedAvg can trai
 unless the clients' training loss falls, has not swung, and D does not turn back. Then it rises
 slowly, so that the momentum can overshoot by little more than the model is already ahead of FedAvg.
 An array without a negative value never gets a momentum, because it may hold counts, variances or
-probabilities. Nor does a model with running statistics: they would lag behind it, which no training
-loss shows.
+probabilities. Nor does a model whose running statistics move: they would lag behind it, which no
+training loss shows.
 
 A quorum or a deadline that the experiment sets can make a version before all clients had their
 time. It is the model with which the round would end if no further update came. The round then goes
@@ -224,7 +224,7 @@ class Round:
         step = rate * mean.sample + mean.carried * self.step
         is_good = self.losses and self.is_descent and not self._turns_back(step)
         model = model_of(state)
-        streak = numbers.last_streak + 1 if is_good and not _has_statistics(model) else 0.0
+        streak = numbers.last_streak + 1 if is_good else 0.0
         beta = 0.0
         if streak and mean.allows_momentum and not numbers.drops_momentum:
             beta = min(MOST_MOMENTUM, (streak - 1) / (streak + SLOWNESS))
@@ -237,6 +237,8 @@ class Round:
         state = server_step(
             state, optimizer, mean.delta, mean.value, _BLOCK, mean.exact, mean.terms, others
         )
+        if _statistics_move(model, model_of(state)):
+            streak = 0.0
         state[_NUMBERS] = np.array(astuple(replace(numbers, beta=beta, streak=streak)))
         state[_SAMPLES] = np.array([self.last_start, self.start, step])
         state[_LOSSES] = np.array(self.losses, np.float64)
@@ -282,9 +284,9 @@ def damping(lags: Iterable[tuple[float, float]]) -> float:
     return 1.0
 
 
-def _has_statistics(model: Tensors) -> bool:
-    values = ((key, array) for key, array in model.items() if is_non_trainable(key))
-    return any(is_float(array) and not key.startswith(RECEIVED) for key, array in values)
+def _statistics_move(before: Tensors, after: Tensors) -> bool:
+    keys = (key for key in before if is_non_trainable(key) and not key.startswith(RECEIVED))
+    return any(is_float(after[key]) and not np.array_equal(before[key], after[key]) for key in keys)
 
 
 def _unsigned(model: Tensors) -> Array:

@@ -14,6 +14,7 @@ from fluffle.schemas.tables.columns import has_files
 from fluffle.worker.engines.torch.contract.batch_weight import check_batch_weight
 from fluffle.worker.engines.torch.contract.class_outputs import unstated_outputs
 from fluffle.worker.engines.torch.contract.loss_arguments import problem_of
+from fluffle.worker.engines.torch.contract.masked_targets import check_masks
 from fluffle.worker.engines.torch.contract.probe import ROUNDING, TaskProbe
 from fluffle.worker.engines.torch.data.batches import given_targets
 from fluffle.worker.engines.torch.step.forward_and_loss import LossInputs, TaskContract
@@ -75,6 +76,7 @@ def resolve_task(probe: TaskProbe) -> TaskContract:
             _check_bytes(probe)
             check_batch_weight(probe)
             kind = stated.outputs_kind or unstated_outputs(probe)
+            check_masks(probe, kind)
         checked.resolved[key] = replace(stated, outputs_kind=kind)
     return checked.resolved[key]
 

@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from fluffle.base.errors import describe, requires_extra
+from fluffle.base.errors import describe, printable, requires_extra
 from fluffle.base.logs import warn
 from fluffle.schemas import Plan, Tensors, UserError
 from fluffle.worker.engines.model_files import ADAPTER, TRAINED
@@ -194,7 +194,21 @@ def _read(path: Path) -> Any:
     for key in _IN_CHECKPOINT:
         if isinstance(found, Mapping) and isinstance(found.get(key), Mapping):
             return found[key]
-    return found
+    inner = (
+        [key for key, one in found.items() if _has_only_tensors(one)]
+        if isinstance(found, Mapping)
+        else []
+    )
+    if len(inner) > 1:
+        raise UserError(
+            f"{path} has several models: {printable(', '.join(map(str, inner)), 200)}. Save one by "
+            f"itself, as with torch.save(torch.load(FILE)[{inner[0]!r}], 'model.pt')."
+        )
+    return found[inner[0]] if inner else found
+
+
+def _has_only_tensors(value: object) -> bool:
+    return isinstance(value, Mapping) and bool(value) and all(map(torch.is_tensor, value.values()))
 
 
 def _safetensors() -> Any:

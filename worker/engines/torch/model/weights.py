@@ -56,7 +56,10 @@ def new_model(task: TorchTask, seed: int) -> nn.Module:
         _move(model, _CPU)
         is_lazy = any(map(nn.parameter.is_lazy, chain(model.parameters(), model.buffers())))
     if is_lazy:
+        modes = {module: module.training for module in model.modules()}
         _make_lazy_weights(task, model, seed)
+        for module, training in modes.items():
+            module.training = training
     _copy_buffers(model)
     note_model(model)
     return model
@@ -168,6 +171,7 @@ class ModuleWeights:
                 "the model has no trainable weights. Set requires_grad = True on the parameters "
                 "that clients should train."
             )
+        left_in_evaluation = {*_frozen_by_user(model, in_training=False)}
         for parameter in model.parameters():
             group = chosen.get(id(parameter), "freeze")
             if group in ("freeze", "receive") or not parameter.requires_grad:
@@ -184,7 +188,9 @@ class ModuleWeights:
         self.groups: dict[str, Group] = {name: chosen[key] for key, name in names.items()}
         self._unsent = [place for key, place in places.items() if key not in in_state]
         self._resting = [
-            module for module in model.modules() if _has_frozen_buffers(module, chosen)
+            module
+            for module in model.modules()
+            if module in left_in_evaluation or _has_frozen_buffers(module, chosen)
         ]
         # Frozen parameters can be large, and never change, so they are not copied.
         self._constant = {
@@ -324,7 +330,7 @@ class ModuleWeights:
         self.set_mode(training)
 
     def set_mode(self, training: bool) -> None:
-        """Call the model's ``train`` or ``eval``. A layer with frozen statistics never trains."""
+        """Call the model's ``train`` or ``eval``. A frozen layer in evaluation mode stays so."""
         self.model.train(training)
         for module in self._resting:
             module.training = False
@@ -429,6 +435,22 @@ def _name_of(place: _Place) -> str:
 
 def _dtype_of(tensor: torch.Tensor) -> str:
     return str(tensor.dtype).removeprefix("torch.")
+
+
+def _frozen_by_user(module: nn.Module, in_training: bool) -> Iterator[nn.Module]:
+    """Yields the layers that the user has put into evaluation mode on purpose. This mode alone says
+    little, because libraries return whole pretrained models in it.
+
+    in_training: the mode of the module's parent.
+    """
+    parameters = [*module.parameters()]
+    is_frozen = bool(parameters) and not any(one.requires_grad for one in parameters)
+    signs = in_training, is_frozen, bool(getattr(module, "track_running_stats", False))
+    if not module.training and sum(signs) >= 2:
+        yield from (one for one in module.modules() if not one.training)
+    else:
+        for child in module.children():
+            yield from _frozen_by_user(child, module.training)
 
 
 def _has_frozen_buffers(module: nn.Module, groups: dict[int, Group]) -> bool:
