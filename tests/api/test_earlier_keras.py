@@ -71,6 +71,7 @@ def test_labels_for_an_autoencoder_lead_to_anomaly_detection(tmp_path):
         simulate(tmp_path, network(4, "mse"), (X, X))
 
 
+@pytest.mark.nightly
 def test_a_refusal_and_a_result_do_not_depend_on_the_runs_in_between(tmp_path):
     def outcome(task, name):
         private = {"epsilon": 1.0, "clip_norm": 3.0, "sampling_rate": 0.5}

@@ -84,6 +84,7 @@ RARE = [
 ]
 
 
+@pytest.mark.nightly
 @pytest.mark.filterwarnings("ignore:You are saving your model as an HDF5")
 @pytest.mark.parametrize("form", FORMS + RARE)
 def test_version_0_predicts_as_the_given_model(form, tmp_path, said):
@@ -108,6 +109,7 @@ def test_clients_train_from_the_frozen_and_kept_weights_of_another_run(tmp_path)
     assert_predicts(again.model_of(client=0), first)
 
 
+@pytest.mark.nightly
 def test_a_model_for_other_classes_gives_all_but_its_head(tmp_path, said):
     first = trained(*KINDS[:4], classes=5)
     run = begin(KINDS[:4], saved(first, "a.keras", tmp_path), tmp_path / "run")
@@ -120,6 +122,7 @@ def test_weights_of_more_layers_cause_a_warning(tmp_path, said):
     assert any("the file has more layers" in line for line in said)
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("frozen", [False, True])
 def test_arrays_in_the_order_of_keras_2_are_recognised_or_doubted(frozen, tmp_path, said):
     kinds = [lambda: Block(frozen)]

@@ -306,7 +306,7 @@ def test_the_example_of_anomalies(tmp_path, said):
         run.confusion_matrix()
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.tensorflow
 @pytest.mark.parametrize("loss", ["mae", lambda y, errors: errors], ids=["mae", "function"])
 def test_anomalies_with_keras(loss, tmp_path):

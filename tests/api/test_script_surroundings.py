@@ -209,7 +209,7 @@ def test_a_finished_sweep_is_refused_too(cell) -> None:
         script(2)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("command", [["run", "--clock=virtual"], ["sweep", "--seeds=1"]])
 def test_a_command_notices_the_data_of_a_task_in_a_file(command, tmp_path: Path) -> None:
     parts = {"outside": "X = np.load('x.npy')", "value": "X"}
@@ -261,7 +261,7 @@ LOADS = {
 }
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     "framework",
     [

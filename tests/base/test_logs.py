@@ -139,7 +139,7 @@ def test_a_line_is_written_in_one_piece(monkeypatch: pytest.MonkeyPatch) -> None
     assert [piece[-4:] for piece in pieces] == ["one\n", "two\n"]
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_every_line_of_a_service_that_ends_with_an_error_is_an_object() -> None:
     # Given a worker whose log is for programs, and a broker that is not there
     words = ["--log-format", "json", "worker", "--broker", "amqp://127.0.0.1:9/"]

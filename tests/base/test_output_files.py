@@ -68,7 +68,7 @@ def test_what_was_written_before_is_written_again(
         assert done.exit_code == 0, done.exception
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_report_replaces_its_figures_but_none_that_the_user_has_made(tmp_path: Path) -> None:
     words = ["report", str(write_run(tmp_path / "run"))]
     for _ in range(2):

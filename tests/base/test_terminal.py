@@ -34,6 +34,7 @@ def test_a_scripts_log_escapes_what_its_terminal_lacks(form):
         assert done.stdout.endswith(b"K\\xf6ln \\U0001f407\n")
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     "terminal",
     [{"PYTHONIOENCODING": "iso8859-1"}, {"LC_ALL": "C", "PYTHONUTF8": "0"}],

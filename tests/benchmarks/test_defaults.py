@@ -16,6 +16,7 @@ def test_the_default_keeps_up_with_rounds_in_a_random_federation(script, seed):
     assert trial.lowest > -5, str(trial)
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("seed", "kind"), [(2031, "hang"), (2026, "hang"), (2027, "leave"), (2044, "few at work")]
 )

@@ -13,6 +13,7 @@ JOBS = re.findall(r"^\| `(\w+)`", SCRIPT.with_name("README.md").read_text(), re.
 QUICK = ["many_tensors", "csv_export", "status"]
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     "jobs",
     [

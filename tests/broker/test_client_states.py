@@ -20,7 +20,7 @@ def test_each_slot_gets_the_state_that_it_has_asked_for(harness, ports):
         assert [*states] == [state_of(client) for client in clients]
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_request_that_is_lost_is_repeated(harness, ports):
     with answering(ports.leader(harness.broker), ignores=1):
         assert fetched(ports.worker(harness.broker), "10") == state_of("10")
@@ -96,7 +96,7 @@ def test_a_repeated_request_is_answered_once_and_a_worker_that_is_gone_holds_nob
 
 
 @pytest.mark.rabbitmq
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_deleted_exchange_comes_back(rabbit, ports):
     worker = ports.worker(rabbit.broker)
     with answering(ports.leader(rabbit.broker)):

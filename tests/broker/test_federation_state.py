@@ -29,7 +29,7 @@ def queues(node: Node, federation: str) -> list[list[str]]:
     return sorted(line.split() for line in lines if line.startswith(federation))
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_federation_at_work_is_seen_and_left_as_it_is(
     rabbitmq: Node,
     federation: str,
@@ -131,7 +131,7 @@ def test_a_run_that_makes_models_without_end_is_seen_all_the_same(
     assert view.unseen == ["models newer than this one (new ones keep arriving)"]
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_stream_that_is_ahead_of_its_reader_is_left_without_harm(
     rabbitmq: Node, federation: str, model: Callable[..., Envelope]
 ) -> None:

@@ -180,7 +180,7 @@ def test_a_worker_trains_its_next_turn_while_it_uploads(
     assert min(second.upload_s, third.upload_s) > 0
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize(("own", "base"), [(None, 2), ({"extra/own": np.ones(1)}, 3)])
 def test_a_worker_fetches_the_next_model_while_it_trains(
     leader, far, proxy, announce, slow_worker, tmp_path, until, own, base

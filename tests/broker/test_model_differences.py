@@ -59,7 +59,7 @@ def test_missed_deadlines_do_not_put_a_worker_further_behind(far, announce):
     assert fetch(far, version(2)) < FEW
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("seed", range(2))
 def test_no_order_of_events_leads_to_another_model(seed, leader, far, proxy, ports, rabbit):
     rng = np.random.default_rng(seed)

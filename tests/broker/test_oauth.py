@@ -160,6 +160,7 @@ def test_a_token_that_is_renewed_in_time_interrupts_nothing(
     assert [line for line in said if "lost" in line or "expired" in line] == []
 
 
+@pytest.mark.nightly
 @pytest.mark.rabbitmq
 def test_a_token_that_nobody_renews_is_said_once_and_a_new_one_loses_nothing(
     place: Place,

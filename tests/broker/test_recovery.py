@@ -220,7 +220,7 @@ def test_a_leader_that_the_broker_lets_go_of_takes_the_lead_again(rabbit, ports,
     assert receive(leader, 1)[0].envelope.body == b"u"
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_leader_keeps_the_lead_while_a_slow_network_brings_updates(
     rabbit, proxy, ports, update, said
 ):
@@ -461,7 +461,7 @@ def test_a_broker_that_was_emptied_is_set_up_again(rabbit, ports, update, model,
     assert worker.receive_assignment(PATIENCE_S).envelope.body == b"turn"
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_slow_network_keeps_nobody_from_leading(rabbit, proxy, ports, model):
     # Given a model that was published before, and a network with a round trip of 0.8 s
     first = ports.leader(rabbit.broker)

@@ -10,6 +10,7 @@ from tests.aggregator.scripted_sites import SiteFederation
 pytestmark = [pytest.mark.rabbitmq, pytest.mark.slow]
 
 
+@pytest.mark.nightly
 def test_a_round_drops_no_site_while_the_aggregator_hears_nothing(
     tmp_path, rabbit, proxy, ports, until
 ):

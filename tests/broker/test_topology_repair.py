@@ -206,7 +206,7 @@ def test_a_broker_that_has_lost_everything_is_set_up_again(
     node.ctl("delete_user", user)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_worker_whose_mailbox_gets_nothing_notices_by_its_turns(
     rabbit: RabbitMQHarness, ports: Ports, model: Callable[..., Envelope], until: Until
 ) -> None:
@@ -319,7 +319,7 @@ def test_a_leader_says_what_is_missing_of_its_lock_and_when_it_is_back(
     assert not any("no aggregator has set up this federation" in t for t in rabbit.status)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_leader_whose_probes_find_no_queue_does_not_take_another_for_the_leader(
     rabbit: RabbitMQHarness,
     ports: Ports,

@@ -92,7 +92,7 @@ def test_feature_flags_that_are_off_are_named_and_nothing_else(node: Node, until
     assert off
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_policies_that_take_away_what_is_relied_on_are_named(node: Node) -> None:
     # Given policies of somebody who meant all queues
     limits = '{"message-ttl": 60000, "overflow": "drop-head", "max-length-bytes": 1000000}'
@@ -115,7 +115,7 @@ def test_policies_that_take_away_what_is_relied_on_are_named(node: Node) -> None
         node.ctl("clear_operator_policy", "short")
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_policy_is_named_before_the_queues_that_it_will_hold_for_are_there(
     node: Node, federation: str
 ) -> None:

@@ -77,7 +77,7 @@ def test_a_site_is_added_its_password_redrawn_and_put_out_where_rabbitmqctl_is_o
         )).read("users")  # fmt: skip
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.rabbitmq
 @pytest.mark.parametrize("by", ["api", "rabbitmqctl"])
 def test_a_user_of_somebody_else_is_left_alone_unless_asked_for(

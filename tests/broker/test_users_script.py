@@ -40,6 +40,7 @@ def test_a_removal_as_the_words_of_a_command(server):
     assert "east" not in server.ctl("list_users").split()
 
 
+@pytest.mark.nightly
 def test_several_removals_in_one_shell(server):
     names = ["autoencoder", "east", "west"]
     for name in names:

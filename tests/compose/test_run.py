@@ -67,6 +67,7 @@ def test_a_run_is_scaled_and_loses_workers_aggregator_and_broker_and_still_ends_
     assert stack.left() == ""
 
 
+@pytest.mark.nightly
 @pytest.mark.usefixtures("engine")
 def test_ten_workers_learn_mnist_as_readme_says(tmp_path):
     # Given the default experiment, and whoever runs the tests: in CI that is root

@@ -128,6 +128,7 @@ def test_a_large_file_continues(rental: Rental, project: Path, is_damaged: bool)
     assert (copy / "scans.bin").read_bytes() == content
 
 
+@pytest.mark.nightly
 def test_a_second_factor_is_typed_once_by_the_user(rental: Rental, project: Path) -> None:
     # Given a connection that the user keeps open, and a host that now accepts no new login
     host = rental.started("cluster")

@@ -180,6 +180,7 @@ def test_hosts_train_a_project_and_nothing_outlives_the_centre(
     )
 
 
+@pytest.mark.nightly
 def test_if_no_host_can_train_each_is_named_with_its_cause(
     rental: Rental, start: Start, project: Path, tmp_path: Path
 ) -> None:
@@ -272,6 +273,7 @@ def test_relative_paths_work_on_a_host_and_a_written_file_is_named(
     assert "Name its package in the project's requirements.txt" in centre.output
 
 
+@pytest.mark.nightly
 def test_workers_end_if_the_network_falls_silent_and_the_centre_gives_up_at_last(
     rental: Rental, project: Path, tmp_path: Path
 ) -> None:

@@ -211,6 +211,7 @@ def test_ctrl_c_loses_no_work_and_a_deadly_run_only_fails(
     assert "is lost" not in second.output
 
 
+@pytest.mark.nightly
 @on_hosts
 def test_a_poisoned_worker_spoils_no_later_run(
     rental: Rental, start: Start, tmp_path: Path

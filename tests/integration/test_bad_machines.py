@@ -85,6 +85,7 @@ def test_deterministic_rounds_with_states_keep_their_bytes(tmp_path, rabbitmq, f
     assert "the disk is broken" in leader.output
 
 
+@pytest.mark.nightly
 def test_bad_gpus_that_come_first_cost_no_client(tmp_path, rabbitmq, federation):
     (tmp_path / "counting.py").write_text(TASK)
     (tmp_path / "e.toml").write_text(USUAL_ROUNDS)
@@ -106,6 +107,7 @@ def test_bad_gpus_that_come_first_cost_no_client(tmp_path, rabbitmq, federation)
     assert "worker old cannot take part: the GPU cannot train" in leader.output
 
 
+@pytest.mark.nightly
 def test_worker_processes_go_on_without_one_whose_gpu_is_bad(tmp_path, rabbitmq, federation):
     task = TASK.replace("while not", 'while NAME == "worker-0" and not')
     (tmp_path / "counting.py").write_text(task.replace('"old"', '"worker-1"'))
@@ -122,6 +124,7 @@ def test_worker_processes_go_on_without_one_whose_gpu_is_bad(tmp_path, rabbitmq,
     assert len(fl.load(tmp_path / "run").updates) == CLIENTS * VERSIONS
 
 
+@pytest.mark.nightly
 def test_a_worker_that_is_stopped_says_that_it_leaves(tmp_path, rabbitmq, federation):
     (tmp_path / "counting.py").write_text(TASK)
     (tmp_path / "e.toml").write_text(EXPERIMENT.replace(f"= {VERSIONS}", "= 10000"))

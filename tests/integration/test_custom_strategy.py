@@ -56,6 +56,7 @@ def test_it_runs_under_both_clocks_and_is_replayed_from_the_run_folder(
     assert "replayed 12 versions from 36 kept updates" in replayed.output
 
 
+@pytest.mark.nightly
 def test_the_aggregator_alone_loads_it_and_workers_need_nothing_of_it(
     start: Start, rabbitmq: Node, federation: str, own: Path, tmp_path: Path
 ) -> None:

@@ -54,6 +54,7 @@ evaluation = { every_updates = 0 }
 """
 
 
+@pytest.mark.nightly
 def test_a_coin_toss_is_never_better(start: Start, server: Node, tmp_path: Path) -> None:
     # Given a site that splits by rows, and one that splits by groups
     file, out, passwords = (tmp_path / name for name in ("coin.toml", "out", "passwords"))

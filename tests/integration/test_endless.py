@@ -53,6 +53,7 @@ MACHINES = ("north", "south", "west")
 PATIENCE_S = 400.0
 
 
+@pytest.mark.nightly
 def test_every_machine_has_a_good_model_whatever_happens(
     start: Start, rabbitmq: Node, federation: str, tmp_path: Path
 ) -> None:

@@ -15,6 +15,7 @@ from tests.node import Node
 pytestmark = [pytest.mark.rabbitmq, pytest.mark.slow, pytest.mark.timeout(400)]
 
 
+@pytest.mark.nightly
 def test_two_runs_share_one_worker_and_neither_starves(
     start: Start, server: Node, tmp_path: Path
 ) -> None:

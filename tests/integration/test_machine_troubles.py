@@ -98,6 +98,7 @@ def test_a_round_outwaits_machines_that_vanish_again_and_again(start, broker, mo
     assert is_as_on_one_healthy_worker(start)
 
 
+@pytest.mark.nightly
 def test_a_sleeping_and_then_a_killed_aggregator_lose_no_training(start, broker, monkeypatch):
     monkeypatch.setenv("FAULT", "waits")
     leader = start(*LEAD, *broker)
@@ -130,6 +131,7 @@ def test_a_client_that_destroys_workers_is_named_and_the_run_goes_on(
     assert {line for line in trainings() if line.startswith("2")} == {"2 0"}
 
 
+@pytest.mark.nightly
 def test_a_client_that_ends_whole_containers_is_named_and_the_run_goes_on(
     start, broker, monkeypatch, tmp_path, request
 ):
@@ -152,6 +154,7 @@ def test_a_client_that_ends_whole_containers_is_named_and_the_run_goes_on(
     assert "was killed" in str(summary["failed_clients"])
 
 
+@pytest.mark.nightly
 def test_only_an_aggregator_of_the_same_federation_replaces_a_living_leader(
     start, broker, monkeypatch
 ):

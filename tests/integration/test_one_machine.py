@@ -85,6 +85,7 @@ def test_on_one_core_one_worker_trains_a_large_model_and_another_takes_over(
     verified(start, tmp_path / "run")
 
 
+@pytest.mark.nightly
 def test_all_workers_train_a_small_model_and_only_the_first_tries_it(start, broker, tmp_path):
     workers = [start("worker", *broker) for _ in range(3)]
     leader = start(*ENDLESS, *broker)
@@ -100,6 +101,7 @@ def test_a_run_with_worker_processes_saves_its_model(start, broker, tmp_path):
     assert (tmp_path / "run/model.keras").is_file()
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("has_packages", [True, False])
 def test_an_aggregator_ends_with_the_model_or_with_the_command_that_saves_it(
     start, broker, in_numpy, tmp_path, monkeypatch, has_packages

@@ -102,6 +102,7 @@ def test_a_worker_of_the_other_release_costs_no_turn(
         assert (mismatches(first), mismatches(second)) == (1, 1)
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("centre", ["ours", "earlier"])
 def test_a_site_of_the_other_release_spends_nothing_and_is_not_awaited(centre, wards, earlier):
     same, other = (wards.start, earlier) if centre == "ours" else (earlier, wards.start)

@@ -32,6 +32,7 @@ def test_only_a_simulation_repeats_its_noise_and_each_client_has_one_count(clock
     assert privacy["epsilon"] <= 0.2
 
 
+@pytest.mark.nightly
 def test_an_encoding_from_the_exact_data_is_only_simulated(tmp_path) -> None:
     import keras
 

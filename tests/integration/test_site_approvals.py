@@ -181,6 +181,7 @@ def test_the_check_and_the_page_show_the_approved_study(wards: Federation, tmp_p
     assert all(part in text for part in (purpose, study, "class Ward(ArrayTask):", "Signature"))
 
 
+@pytest.mark.nightly
 def test_a_site_learns_why_its_updates_did_not_count(wards: Federation) -> None:
     folder, site, _ = approved(wards)
     keys = ("admission.max_examples=5", "aggregation.deadline_s=1.0")

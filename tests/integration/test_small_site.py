@@ -38,6 +38,7 @@ def test_the_organiser_hears_why_and_does_not_wait(wards: Federation) -> None:  
     assert [line["what"] for line in log if line.get("type") == "client-update"] == ["withheld"]
 
 
+@pytest.mark.nightly
 def test_a_run_of_only_such_sites_ends_with_the_remedy(wards: Federation) -> None:  # noqa: F811
     start_sites(wards, tiny=9)
     lead = wards.lead("new", "out")

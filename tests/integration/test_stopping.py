@@ -14,6 +14,7 @@ from tests.integration.processes import Start, verified, wait_for_version, wait_
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.nightly
 @pytest.mark.tensorflow
 def test_a_stopped_run_says_so_and_its_last_line_can_be_pasted(
     start: Start, resting: Path, tmp_path: Path
@@ -45,6 +46,7 @@ def test_a_stopped_run_says_so_and_its_last_line_can_be_pasted(
     verified(start, out)
 
 
+@pytest.mark.nightly
 @pytest.mark.rabbitmq
 @pytest.mark.tensorflow
 @pytest.mark.parametrize("command", ["aggregator", "run"])

@@ -71,6 +71,7 @@ def test_a_site_without_a_task_waits_for_its_approval(wards: Federation) -> None
     assert answer_of("out") == 2
 
 
+@pytest.mark.nightly
 def test_workers_and_evaluators_refuse_another_task(wards: Federation) -> None:
     lead = wards.lead(
         "new", "out", "--set", "task.clients=1", "--set", "evaluation.every_updates=1"
@@ -110,6 +111,7 @@ def test_an_evaluator_may_start_before_a_run_continues_with_changed_code(wards: 
     assert "cannot take part" not in lead.output
 
 
+@pytest.mark.nightly
 def test_a_site_can_turn_proposals_off(wards: Federation) -> None:
     wards.propose("new")
     folder = wards.site("lab-1", "../old.py:Ward", "[studies]\nproposals = false\n")

@@ -150,6 +150,7 @@ def test_a_turn_is_one_trace_over_both_processes_and_says_what_became_of_it(
     verified(start, out)
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("on", [True, False])
 def test_a_message_tells_of_its_trace_where_there_is_one_and_else_is_as_ever(
     start: Start, rabbitmq: Node, federation: str, tmp_path: Path, collector: Collector, on: bool,

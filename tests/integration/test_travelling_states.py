@@ -156,6 +156,7 @@ def test_no_state_is_lost_with_a_worker_its_disk_or_the_leader(
     assert "the state of client" in fl.load(out).verify().problems[0]
 
 
+@pytest.mark.nightly
 def test_states_survive_the_leaders_machine(start, worker, file, where, tmp_path):
     outs = [tmp_path / f"host-{number}" / "run" for number in range(2)]
     leads = [("aggregator", file, *where, "--replicate", "--out", out) for out in outs]
@@ -178,6 +179,7 @@ def test_states_survive_the_leaders_machine(start, worker, file, where, tmp_path
     verified(start, outs[1])
 
 
+@pytest.mark.nightly
 def test_workers_in_the_runs_folder_send_no_states_and_others_get_theirs(
     start, worker, file, where, tmp_path
 ):
@@ -195,6 +197,7 @@ def test_workers_in_the_runs_folder_send_no_states_and_others_get_theirs(
     assert summary["metrics"]["trainings"] == summary["updates_counted"]
 
 
+@pytest.mark.nightly
 def test_workers_that_are_said_to_share_a_folder_send_no_states(start, file, where, tmp_path):
     out = tmp_path / "out"
     aggregator = start("aggregator", file, *where, "--out", out, "--shared-state", "--json")
@@ -206,6 +209,7 @@ def test_workers_that_are_said_to_share_a_folder_send_no_states(start, file, whe
     assert aggregator.summary()["metrics"]["trainings"] == 36
 
 
+@pytest.mark.nightly
 def test_no_state_travels_with_noise_and_every_loss_is_counted(
     start, worker, file, where, tmp_path
 ):
@@ -229,6 +233,7 @@ def test_no_state_travels_with_noise_and_every_loss_is_counted(
     assert start("backup", out, tmp_path / "copy").wait() == 0
 
 
+@pytest.mark.nightly
 def test_users_without_the_new_rights_go_on_as_before(start, file, managed, tmp_path):
     # Given the users that 0.6.0 has made, and workers that share a folder
     release = checked_out(RELEASE_0_6, tmp_path)

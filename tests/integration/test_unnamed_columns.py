@@ -36,7 +36,7 @@ TABLES = {
 }
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.rabbitmq
 def test_a_machine_with_another_order_is_kept_out_and_told_why(
     start, rabbitmq, federation, tmp_path, monkeypatch

@@ -113,6 +113,7 @@ def notices(browser: Browser) -> str:
     return " ".join(texts(browser, "#notices p"))
 
 
+@pytest.mark.nightly
 def test_a_simulation_from_before_its_folder_through_a_kill_to_its_report(
     start: Start, browser: Browser, tmp_path: Path
 ) -> None:
@@ -157,6 +158,7 @@ def test_a_simulation_from_before_its_folder_through_a_kill_to_its_report(
     assert (notices(browser), run.wait()) == ("", 0)
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("parameters", "value"),
     [
@@ -260,6 +262,7 @@ def test_a_frozen_leader_is_silent_until_a_standby_takes_over(
     wait_until(lambda: status(browser) == "stopped", watch)
 
 
+@pytest.mark.nightly
 def test_through_a_tunnel_the_choice_outlasts_other_runs_the_tunnel_and_the_server(
     start: Start, browser: Browser, tmp_path: Path
 ) -> None:
@@ -305,6 +308,7 @@ def test_through_a_tunnel_the_choice_outlasts_other_runs_the_tunnel_and_the_serv
         assert "a/same · unreadable" in texts(browser, "#runs option")
 
 
+@pytest.mark.nightly
 @pytest.mark.rabbitmq
 def test_a_user_who_can_only_read_watches_over_tls_and_blames_the_right_one(
     start: Start, browser: Browser, tmp_path: Path
@@ -375,6 +379,7 @@ def test_an_endless_run_rests_calmly_and_names_a_site_that_keeps_an_older_versio
     assert browser.console() == []
 
 
+@pytest.mark.nightly
 @pytest.mark.rabbitmq
 @pytest.mark.parametrize(
     ("ahead_s", "is_silent"), [(-3600, False), pytest.param(3600, True, marks=pytest.mark.nightly)]

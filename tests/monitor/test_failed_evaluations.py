@@ -23,7 +23,7 @@ def shown(folder: Path) -> list[str]:
     return [str(notices), " ".join(fluffle("status", folder)[1].split())]
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_all_displays_name_the_error_and_the_missing_test_results(tmp_path: Path) -> None:
     tables = {"experiment": {"versions": 2}, "evaluation": {"every_updates": 1}}
     run = Federation(tmp_path / "run", aggregation={"quorum": 2}, **tables)

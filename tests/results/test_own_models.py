@@ -122,6 +122,7 @@ def test_the_summary_says_whose_accuracy_it_shows(fedbn):
     assert lines[at + 2].endswith("without the weights that clients keep")
 
 
+@pytest.mark.nightly
 def test_the_figures_are_those_of_the_models_that_users_get(code):
     import keras
 
@@ -159,6 +160,7 @@ def test_the_figures_are_those_of_the_models_that_users_get(code):
     assert run.loss == pytest.approx(rows.exported_loss.mean())
 
 
+@pytest.mark.nightly
 def test_every_metric_is_a_column_and_a_curve(fedbn):
     (row,) = rows_of([fedbn.folder])
     metrics = [name for name in row if "accuracy" in name or "loss" in name]

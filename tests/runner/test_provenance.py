@@ -175,7 +175,7 @@ def test_a_run_keeps_its_columns_if_the_file_has_more_in_another_order() -> None
     assert means(run(versions=4)) == pytest.approx(before)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.rabbitmq
 def test_worker_processes_read_as_the_run_began(rabbitmq: Any, federation: str) -> None:
     before = means(run())
@@ -235,7 +235,7 @@ def test_the_models_of_a_sweep_need_only_its_folder() -> None:
     assert [done.model["seen"][2] for done in fl.Sweep("moved")] == [0.5]
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.tensorflow
 @pytest.mark.parametrize("own_layer", [False, True])
 def test_a_keras_model_needs_neither_the_data_nor_the_files(own_layer: bool) -> None:

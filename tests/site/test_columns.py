@@ -163,7 +163,7 @@ def test_the_most_columns_travel_with_a_model():
     assert decode(encode(model)).plan.task == plan.task
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_an_approval_covers_one_scale_for_each_run_and_no_other_range():
     study = proposed(CODE + TELLS_INPUTS)
     Path("site/mapping.toml").write_text(MAPPING)

@@ -51,6 +51,7 @@ def test_rows_keep_their_sides_however_the_file_changes(shop: Shop, sandbox: boo
     assert (len(editions), editions[1]) == (4, first)
 
 
+@pytest.mark.nightly
 def test_a_broken_file_or_a_new_category_gets_one_line(
     shop: Shop, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -141,6 +142,7 @@ def test_the_error_for_a_bad_cell_can_travel_to_another_process(shop: Shop) -> N
     assert str(pickle.loads(pickle.dumps(raised.value))) == str(raised.value)
 
 
+@pytest.mark.nightly
 def test_a_reading_that_has_failed_is_repeated(shop: Shop) -> None:
     trouble = shop.folder / "trouble"
     check = f"\n        assert not __import__('os').path.exists({str(trouble)!r})\n        kinds ="
@@ -156,6 +158,7 @@ def test_a_reading_that_has_failed_is_repeated(shop: Shop) -> None:
     kept(sides, shop.sides(), range(300))
 
 
+@pytest.mark.nightly
 def test_a_reader_of_the_task_gets_no_half_row(
     shop: Shop, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -174,6 +177,7 @@ def test_a_reader_of_the_task_gets_no_half_row(
     kept(sides, shop.sides(), range(300))
 
 
+@pytest.mark.nightly
 def test_a_site_that_has_no_sides_yet_keeps_those_of_its_run(shop: Shop) -> None:
     shop.start(follows=False)  # it stores what release 0.9.0 has stored
     sides = shop.sides()

@@ -54,6 +54,7 @@ def test_the_noisy_count_decides_whether_there_are_too_few_patients(site):  # no
     assert "10 or more patients" in refusal(*check_words(site, 500.0))
 
 
+@pytest.mark.nightly
 def test_a_check_fails_if_all_tried_patients_fail(site):  # noqa: F811
     arrays = dict(np.load(site / "data.npz"))
     arrays["train"][:] = np.nan

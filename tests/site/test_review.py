@@ -34,7 +34,7 @@ def test_the_weakest_protection_is_shown(key, variation, expected):
     assert expected in "\n".join(protection_lines(study))
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize(("asked", "role"), [(30, "trains"), (0, "only validates")])
 def test_a_study_with_folds_is_read_approved_like_the_last_and_checked(tasks, asked, role):
     earlier = proposed(CODE)

@@ -72,6 +72,7 @@ def test_a_site_and_an_aggregator_without_a_single_turn(
     assert f"{human_bytes(bytes_up)} sent" in summary
 
 
+@pytest.mark.nightly
 def test_a_site_is_told_that_its_updates_come_too_late_to_count(
     site: Path, tmp_path: Path, said: list[str]
 ) -> None:
@@ -469,6 +470,7 @@ def test_what_a_site_keeps_never_leaves_it_and_is_exact_through_kills(
     assert name not in files_of(tmp_path / "kept")
 
 
+@pytest.mark.nightly
 def test_an_aggregator_counts_sites_that_keep_what_is_theirs(site: Path, tmp_path: Path) -> None:
     # Given a run whose clients keep state, and a site
     broker = EmbeddedBroker()

@@ -53,6 +53,7 @@ def test_each_hospital_that_is_left_out_gets_the_table_of_a_plain_loop(swept, va
         assert line["training.learning_rate"] == "2.0"
 
 
+@pytest.mark.nightly
 def test_a_sweeps_table_has_folds_as_folds_and_the_deciding_metric():
     text = says("results", "s", "--over-seeds", "--format=markdown", "--caption")
     assert "over 2 folds" in text

@@ -172,6 +172,7 @@ def test_a_method_whose_values_all_fail_does_not_stop_the_others(toy: Path) -> N
     assert "No tuned values gave a result" in str(CliRunner().invoke(app, words).exception)
 
 
+@pytest.mark.nightly
 def test_each_method_is_tuned_in_each_situation(toy: Path) -> None:
     # Far from the others, classes bear a rate that is too large if they overlap
     spreads = [0.3, 6.0]

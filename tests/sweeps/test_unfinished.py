@@ -64,6 +64,7 @@ def printed_means(*words):
     return json.loads(Path("table.json").read_text()), said
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("how", "status"),
     [("SIGKILL", "interrupted"), ("SIGINT", "stopped"), ("", "failed"), ("longer", "waiting")],

@@ -57,6 +57,7 @@ def test_no_state_is_lost_with_a_workers_folder() -> None:
     assert fetched > 15
 
 
+@pytest.mark.nightly
 def test_no_schedule_with_slow_lost_and_failing_machines_breaks_an_invariant() -> None:
     seen: Counter[str] = Counter()
     for seed in range(scenario.FIRST_FLEET, scenario.FIRST_FLEET + 160, 2):

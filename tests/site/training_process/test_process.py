@@ -57,6 +57,7 @@ def printed(stderr, word):
     return path.read_text("utf-8")
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("policy", ["", SANDBOX], ids=["plain", "sandbox"])
 def test_each_fault_is_one_failed_training_with_its_cause(lab, policy):
     lab.approve(task_with("exec((self.data_dir / 'fault').read_text())"), policy)

@@ -124,7 +124,7 @@ def test_runs_on_jax_do_not_import_tensorflow(outcomes: dict[str, Outcomes]) -> 
     assert outcomes["jax"]["imported"].tolist() == ["jax"]
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("check", ["lanes", "simulations", "memory"])
 def test_as_on_a_gpu(check: str, tmp_path: Path) -> None:
     command = [sys.executable, "-m", "tests.worker.engines.jax_played_gpu", check, tmp_path]

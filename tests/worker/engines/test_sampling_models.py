@@ -40,6 +40,7 @@ print(plain.evaluate(x[60:], x[60:], batch_size=30, verbose=0))
 """
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("engine", ["tensorflow", "jax"])
 def test_an_evaluation_does_not_depend_on_what_its_slot_has_done_before(engine, tmp_path):
     (tmp_path / "script.py").write_text(SCRIPT)

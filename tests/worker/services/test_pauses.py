@@ -22,6 +22,7 @@ pytestmark = pytest.mark.slow
 YEARS = 1e9
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     "tables",
     [

@@ -168,6 +168,7 @@ def test_an_evaluator_does_not_wait_for_ever_either(
     assert gave_up(said) == ["stopped before the broker confirmed the last evaluation"]
 
 
+@pytest.mark.nightly
 def test_what_was_confirmed_in_time_cuts_nobody_else_off(
     place: Place, monkeypatch: pytest.MonkeyPatch, said: list[str]
 ) -> None:

@@ -44,7 +44,7 @@ def test_a_run_that_began_with_adam_keeps_it_and_the_terms_that_sites_approved()
     assert plan_alone(Plan.of(today, "delta")).training == began.training
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     "framework",
     [
