@@ -61,9 +61,14 @@ def first_version_of(ledger: LedgerReader, site: str) -> int:
 
 def kept_versions(ledger: LedgerReader) -> list[int]:
     """Returns the versions whose weights the run folder has, the oldest first."""
+    return [*kept_times(ledger)]
+
+
+def kept_times(ledger: LedgerReader) -> dict[int, float]:
+    """Returns when each of these versions was made, in seconds since 1970."""
     there = {path.name for path in ledger.store.folder.glob("model-*")}
-    rows = ledger.query("SELECT version, file FROM versions ORDER BY version")
-    return [version for version, file in rows if file in there]
+    rows = ledger.query("SELECT version, file, made_at FROM versions ORDER BY version")
+    return {version: made_at for version, file, made_at in rows if file in there}
 
 
 def prepare_rollback(ledger: LedgerReader, version: int, before_sites: list[str], to: Path) -> None:

@@ -5,7 +5,6 @@ from typing import Annotated, Literal, Self
 
 from pydantic import AfterValidator, BeforeValidator, Field, ValidationError, model_validator
 
-from fluffle.base.durations import seconds_of
 from fluffle.base.errors import UserError
 from fluffle.schemas.metadata.table_encoding import LEARNT_VALUES, LearntValues
 from fluffle.schemas.table_base import (
@@ -41,6 +40,8 @@ OF_SITES = "sites"
 
 
 def _checked_window(window: int | str | None) -> int | str | None:
+    from fluffle.base.durations import seconds_of  # commands start sooner with few modules
+
     try:
         if window is not None:
             seconds_of(window)

@@ -11,6 +11,7 @@ UNIX_TIME = {"time.time", "time.time_ns", "datetime.now", "datetime.datetime.now
 WITH_DATES = {
     "aggregator/ledger/run_life.py",
     "broker/rabbitmq/amqp/oauth_token.py",
+    "src/fluffle/commands/rollback.py",
     "src/fluffle/commands/status.py",
     "src/fluffle/monitor/live/broker_reader.py",
     "src/fluffle/site/service/request_handler.py",

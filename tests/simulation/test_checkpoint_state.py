@@ -40,9 +40,9 @@ NOT_SAVED = {
         _cache_can_wait
         _is_endless _leader_file""",
     "Archive": "_durable _epoch _file _folder _segments _size",
-    "Coordinator": "rules experiment run plan plugins liveness roster rest",
+    "Coordinator": "rules experiment run plan plugins liveness roster rest suspects",
     "Run": """experiment strategy stamp plan rules trigger rest liveness has_evaluator wait
-        is_rationed asks_sites failed_initialisers one_per_client""",
+        is_rationed asks_sites failed_initialisers one_per_client suspects""",
     # The data of a simulation never change.
     "KnownEvaluations": "site_means compared_from evaluated",
     # A simulation has no workers.
@@ -63,7 +63,7 @@ NOT_SAVED = {
     # A selection observes the ledger's versions again.
     "Selector": "_absent _admits_all _arrival _clients _duration _seed selection",
     "UpdateAdmission": """rules _is_endless _any_extras _widens _takes_submodels _measures
-        _rejects_long _compares_in_buffer
+        _rejects_long _compares_in_buffer _copies_integers
         _too_long changes _drift columns""",
     "OutlierDetector": "_table _sends _medians _maxima _scales _first_lengths",
     "EarlyStopping": "_table",

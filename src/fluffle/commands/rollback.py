@@ -73,14 +73,6 @@ def rollback(
         )
 
 
-def _made_at(ledger: LedgerReader) -> dict[int, float]:
-    """Returns the time of each kept version."""
-    from fluffle.aggregator.ledger.rollback import kept_versions
-
-    times = dict(ledger.query("SELECT version, made_at FROM versions"))
-    return {version: times[version] for version in kept_versions(ledger) if version in times}
-
-
 def _local(at: float) -> str:
     return time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(at))
 
@@ -89,13 +81,14 @@ def _print_kept(ledger: LedgerReader) -> None:
     from rich.console import Console
 
     from fluffle.aggregator.ledger.facts.history import TRAIN, training_metrics
+    from fluffle.aggregator.ledger.rollback import kept_times
     from fluffle.schemas.metrics.criterion import metric_text
     from fluffle.tabular.table import PrintedTable
     from fluffle.tabular.terminal import as_rich_table
 
     training = training_metrics(ledger)
     rows = []
-    for version, at in _made_at(ledger).items():
+    for version, at in kept_times(ledger).items():
         held_out = ledger.newest_evaluation(version)[0]
         losses = (
             held_out.get("loss", held_out.get("validation_loss")),
@@ -111,6 +104,8 @@ def _print_kept(ledger: LedgerReader) -> None:
 
 def _at_time(ledger: LedgerReader, text: str) -> int:
     """Returns the newest stored version that existed at this time."""
+    from fluffle.aggregator.ledger.rollback import kept_times
+
     try:
         at = datetime.fromisoformat(text).timestamp()
     except ValueError, OverflowError:
@@ -122,7 +117,7 @@ def _at_time(ledger: LedgerReader, text: str) -> int:
                 "ago it was, such as 2h."
             ) from None
     # The list shows whole seconds, and a time that is copied from it must choose its row.
-    times = {version: made for version, made in _made_at(ledger).items() if int(made) <= at}
+    times = {version: made for version, made in kept_times(ledger).items() if int(made) <= at}
     if not times:
         raise UserError(
             f"{ledger.folder} has no version from before {_local(at)}. Without options, this "

@@ -37,9 +37,7 @@ INPUTS = {
         """,
         # The run's seed still makes frozen and personal layers, like weights that it could send.
         # It is the task's seed, too, if neither the policy nor an approved study has one.
-        Authority.BY_SITE: """
-            plan.seed plan.evaluation plan.devices plan.pause_s plan.stops_beyond plan.hold
-        """,
+        Authority.BY_SITE: "plan.seed plan.evaluation plan.devices plan.pause_s plan.stops_beyond",
         Authority.WITHIN_LIMITS: """
             global-model.tensors global-model.version global-model.attempt global-model.final
             global-model.run header.run_id header.run_started header.epoch header.version
@@ -49,7 +47,9 @@ INPUTS = {
             plan.endless header.failed
             request.subject request.run_id request.version request.model_sha256 request.protocol
         """,
+        # Only a site without a policy obeys plan.hold.
         Authority.NO_EFFECT: """
+            plan.hold
             plan.residents plan.identity global-model.updates header.max_staleness header.verdicts
             header.plain_task_sha256 header.state_offer header.finished_turns header.resting
             header.prefetch plan.scheduled_rate global-model.release header.release header.protocol

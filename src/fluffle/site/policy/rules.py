@@ -112,7 +112,6 @@ from pydantic import (
 
 from fluffle.base.toml_file import read_toml
 from fluffle.schemas import Plan, UserError
-from fluffle.schemas.study.requests import STATISTICS
 from fluffle.schemas.table_base import NonNegative, Positive, Table
 from fluffle.schemas.tables.secure_aggregation import PublicKey
 from fluffle.schemas.tables.update_steps import Clip, Custom, Noise, Sparsify, UpdateStep
@@ -571,6 +570,8 @@ class OpenPolicy(SitePolicy):
 
     def objection_to_request(self, subject: str, plan: Plan) -> str:
         """Such a site gives only statistics, and none in a run that hides its data."""
+        from fluffle.schemas.study.requests import STATISTICS
+
         if subject != STATISTICS:
             return "a site without a policy answers only requests for statistics"
         return "the run hides the site's data" if _hides_data(plan) else ""
