@@ -7,6 +7,7 @@ delay the run.
 
 import os
 import socket
+import textwrap
 import time
 from contextlib import suppress
 from heapq import nsmallest
@@ -146,7 +147,7 @@ class StatusObserver(Observer):
             failure=self.troubles.failure[:400],
             pause_s=self.troubles.pause_s,
             longest_pause_s=self.troubles.longest_pause_s,
-            missing_sites=self.waits.sentences()[:400],
+            missing_sites=textwrap.shorten(self.waits.sentences(), 400, placeholder=" …"),
             missing_evaluator=self.evaluator.sentence() if self._run.clock == "real" else "",
             failed_evaluations=presence.failed_evaluations.sentence()[:400],
             rests=coordinator.rest.since is not None,

@@ -8,8 +8,8 @@ from collections.abc import Callable, Iterator
 
 from fluffle.aggregator.coordinator.coordinator import Coordinator
 from fluffle.schemas import Event
+from fluffle.schemas.messages import SiteHealth
 from fluffle.schemas.wire.run_status import SITE_REPORTED_S
-from fluffle.schemas.wire.site_health import SiteHealth
 
 _log = logging.getLogger(__name__)
 
@@ -19,25 +19,25 @@ class HealthWatch:
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
-        #: From the newest heartbeat of each site that has not left. Displays read it in other
-        #: threads, so it is replaced when its keys change.
+        #: From the newest heartbeat of each site. Displays read it in other threads, so it is
+        #: replaced and never changed.
         self.of_sites: dict[str, SiteHealth] = {}
         self._heard_at: dict[str, float] = {}
+        self._left: set[str] = set()
         self._logged: set[tuple[str, str]] = set()
 
     def hear(self, event: Event) -> None:
         """Note an event that a site has sent about itself."""
         if event.kind == "heartbeat":
             self.of_sites = self.of_sites | {event.worker: event.health or SiteHealth()}
-        elif event.kind == "left":
-            self.of_sites = {
-                site: one for site, one in self.of_sites.items() if site != event.worker
-            }
         self.saw(event.worker)
+        if event.kind == "left":
+            self._left.add(event.worker)
 
     def saw(self, site: str) -> None:
         """Note any other message of a site."""
         self._heard_at[site] = self._clock()
+        self._left.discard(site)
 
     def is_silent(self, site: str, now: float) -> bool:
         """Returns whether the site's heartbeats have ended."""
@@ -66,7 +66,7 @@ class HealthWatch:
         for site, health in self.of_sites.items():
             if self.is_silent(site, now):
                 if coordinator.rests:  # otherwise, each version shows who is missing
-                    yield site, "is silent"
+                    yield site, "has left" if site in self._left else "is silent"
             elif trouble := _trouble_of(health):
                 yield site, trouble
 

@@ -5,6 +5,7 @@ import pytest
 
 from fluffle.commands.status import folder_status
 from tests.aggregator.growing_sites import FEATURES, SLOPES, GrowingSites, Shop
+from tests.cli import says
 from tests.marks import nightly_case
 
 SEEDS = [*range(12), *map(nightly_case, range(12, 200))]
@@ -110,14 +111,22 @@ def test_a_site_that_sends_its_change_is_named_until_it_is_mended(
     assert not run.coordinator.suspects.found
 
 
+def test_a_finished_run_still_names_a_site_that_has_sent_its_change(tmp_path):
+    run = GrowingSites(tmp_path, 3, experiment={"versions": 20})
+    sends_its_change(run, "shop-1")
+    run.learn()
+    assert "shop-1: It seems to send the change" in says("status", tmp_path)
+
+
+@pytest.mark.parametrize("rows", [200, 2000])
 @pytest.mark.parametrize("is_nonsense", [False, True])
-def test_the_verdicts_of_the_sites_tell_nonsense_from_other_data(tmp_path, is_nonsense):
+def test_the_verdicts_of_the_sites_tell_nonsense_from_other_data(tmp_path, is_nonsense, rows):
     run = GrowingSites(tmp_path, 4, noise=0.3)
     run.judges = True
     run.learn()
     if is_nonsense:
         sends_nonsense(run, "shop-2")
-    run.append("shop-2", 200, SLOPES if is_nonsense else -SLOPES, replace=True)
+    run.append("shop-2", rows, SLOPES if is_nonsense else -SLOPES, replace=True)
     run.learn()
     ((site, why),) = run.coordinator.suspects.found.items()
     assert site == "shop-2"

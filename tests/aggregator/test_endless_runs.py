@@ -25,7 +25,7 @@ from fluffle.broker import Envelope
 from fluffle.commands.status import folder_status
 from fluffle.runner.current_model import update_current
 from fluffle.schemas import Event, Experiment, UserError
-from fluffle.schemas.wire.site_health import SiteHealth
+from fluffle.schemas.messages import SiteHealth
 from tests.aggregator.growing_sites import SLOPES, WEIGHTS, GrowingSites
 from tests.aggregator.ledger.rollback_command import rollback
 from tests.aggregator.scripted_sites import SiteFederation
@@ -187,9 +187,11 @@ def test_the_status_names_sites_that_are_silent_or_cannot_read(
         run.worker.emit(Envelope.of(event))
         run.settle()
 
-    run = GrowingSites(tmp_path, 5)
+    run = GrowingSites(tmp_path, 6)
     run.learn()
     beat("shop-0")
+    beat("shop-5")
+    run.tell("shop-5", "left")
     run.wait(40)
     beat("shop-1", bad_rows=1200)
     beat("shop-2", is_unreadable=True)
@@ -200,6 +202,7 @@ def test_the_status_names_sites_that_are_silent_or_cannot_read(
     for said in ("shop-0 is silent", "shop-1 leaves out 1,200 rows", "shop-2 cannot read its new"):
         assert (said in waits, caplog.text.count(said)) == (True, 1)
     assert "shop-4 has 1 cell with a category" in waits
+    assert "shop-5 has left" in waits
     assert "shop-3" not in waits
     assert re.search(r"shop-3 +70 +– +– +– +3", says("status", tmp_path))
 

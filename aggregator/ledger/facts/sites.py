@@ -8,6 +8,7 @@ import json
 from dataclasses import dataclass, field
 from functools import cache
 
+from fluffle.aggregator.coordinator.suspects import SENDS_CHANGE
 from fluffle.aggregator.ledger.facts.result import result_version
 from fluffle.aggregator.ledger.facts.underperforming_sites import describe_outlier
 from fluffle.aggregator.ledger.reader import LedgerReader
@@ -42,7 +43,7 @@ class Site:
     metrics: dict[str, float] = field(default_factory=dict)
     #: The number of the site's held-out examples; 0 if it is not known.
     held_out: int = 0
-    #: If the model is much worse at this site than at the others: a sentence that says so.
+    #: If this site is far from the others, as by its results: a sentence that says so.
     far: str = ""
     #: Whether the site has withdrawn. Its metrics are then in no mean.
     withdrawn: bool = False
@@ -98,6 +99,9 @@ def sites(ledger: LedgerReader) -> list[Site]:
         found[name].withdrawn = True
     if ledger.has_site_results():
         _add_results(ledger, found)
+    if ledger.meta.get("status") != "running":  # until then, the leader says this itself
+        for name in found.keys() & ledger.meta.get("send_change", "").split():
+            found[name].far = f"It {SENDS_CHANGE}."
     return list(found.values())
 
 

@@ -160,6 +160,8 @@ def _advice(experiment: Experiment, remembers: bool) -> str:
             f"{name} does not make up for this. With aggregation.strategy = '{DEFAULT}', each "
             "client counts by its examples."
         )
+    if remembers and experiment.experiment.is_endless:
+        return "A client must answer about ten times."
     if remembers:
         return (
             "A client must answer about ten times. If this one is only slow, increase "

@@ -95,6 +95,7 @@ def folder_status(folder: Path) -> dict[str, Any]:
 
             privacy = privacy_of(ledger)
     status, live = life.status, life.live
+    heard = {one.name: one.heard_at for one in live.present} if live else {}
     free = shutil.disk_usage(folder).free
     return {
         "run_id": now.run_id,
@@ -127,7 +128,10 @@ def folder_status(folder: Path) -> dict[str, Any]:
         "warning": decline_warning(decline, folder),
         "folder_bytes": sum(_sizes_in(folder)),
         "free_bytes": free,
-        "sites": [asdict(site) for site in now.sites],
+        "sites": [
+            asdict(site) | {"seen_at": max(site.seen_at or 0.0, heard.get(site.name, 0.0)) or None}
+            for site in now.sites
+        ],
         "health": _health_in(live),
     }
 
@@ -276,14 +280,14 @@ def _print_health(console: Console, of_sites: dict[str, dict[str, Any]]) -> None
             printable(site, 80),
             number(one["rows"]),
             _ago(one["changed_at"]),
-            "all new" if one["is_unreadable"] else number(one["bad_rows"]),
+            "unreadable" if one["is_unreadable"] else number(one["bad_rows"]),
             number(one["unknown_categories"]),
             "earlier run" if one["keeps_earlier_model"] else number(one["version_in_use"]),
         ]
         for site, one in of_sites.items()
     ]
     if rows:
-        heads = ("site", "rows", "changed", "bad rows", "unknown categories", "uses version")
+        heads = ("site", "trains on", "changed", "bad rows", "unknown categories", "uses version")
         console.print("", as_rich_table(PrintedTable.from_rows(heads, rows), indent=True))
 
 

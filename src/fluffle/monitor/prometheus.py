@@ -34,9 +34,8 @@ from fluffle.schemas import (
     Message,
     UserError,
 )
-from fluffle.schemas.messages import VALIDATION
+from fluffle.schemas.messages import VALIDATION, SiteHealth
 from fluffle.schemas.wire.rejection_reasons import REASONS
-from fluffle.schemas.wire.site_health import SiteHealth
 
 if TYPE_CHECKING:
     from fluffle.aggregator.service import AggregatorService

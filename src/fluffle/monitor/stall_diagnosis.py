@@ -100,8 +100,9 @@ def why_it_waits(live: RunStatus) -> str:
         return live.broker
     if live.in_flight is None and live.phase == "initialising":
         return (
-            "An evaluator must make the weights of version 0. If no evaluator runs, start fluffle "
-            "evaluator, or start the aggregator with --initial FILE."
+            "An evaluator or a site without a policy must make the weights of version 0, and the "
+            "log names those that cannot. If there is none, start fluffle evaluator, or start the "
+            "aggregator with --initial FILE."
         )
     if live.in_flight is None and not live.workers:
         return "No site is connected and ready to train. The sites' logs say why."

@@ -23,6 +23,11 @@ def test_with_times_the_newest_rows_stay_in_any_order(window):
     assert rows_in(window, SHUFFLED, times=SHUFFLED.day.to_numpy()) == [*range(70, 100)]
 
 
+def test_a_mistyped_year_does_not_empty_the_window():
+    typo = pd.DataFrame({"n": [100], "day": [pd.Timestamp("2072-01-01")], "y": 0.5})
+    assert rows_in("30d", pd.concat([DAYS, typo]), time="day") == [*range(70, 101)]
+
+
 def test_without_times_the_last_rows_stay_and_a_duration_is_refused():
     assert rows_in(30, DAYS[::-1]) == [*range(30)]
     assert rows_in(1000, DAYS) == [*range(100)]

@@ -324,8 +324,8 @@ function sites(run) {
 function health(rows) {
   at('health-section').hidden = !rows.length;
   table(at('health'), [
-    ['site', row => row.name], ['rows', row => count(row.rows), true], ['changed', row => ago(row.changed_at), true],
-    ['bad rows', row => row.is_unreadable ? 'all new' : count(row.bad_rows), true],
+    ['site', row => row.name], ['trains on', row => count(row.rows), true], ['changed', row => ago(row.changed_at), true],
+    ['bad rows', row => row.is_unreadable ? 'unreadable' : count(row.bad_rows), true],
     ['unknown categories', row => count(row.unknown_categories), true],
     ['uses version', row => row.keeps_earlier_model ? 'earlier run' : count(row.version_in_use), true],
   ], rows, '');

@@ -3,8 +3,8 @@
 from collections.abc import Iterator
 from decimal import Decimal
 
+from fluffle.schemas.messages import HEALTH_COUNTS
 from fluffle.schemas.wire.auc_bins import MAX_BINS
-from fluffle.schemas.wire.site_health import COUNTS
 from fluffle.site.policy.rules import AllowedNames, SitePolicy
 
 
@@ -107,7 +107,7 @@ def _of_work(policy: SitePolicy) -> Iterator[str]:
     yield f"reports: that the site is at work, how far a transfer is{pauses}"
     if not policy.has_privacy_budget:
         yield "  in an endless run without a study, also whether it can read its data, and when"
-        counts = ", ".join(filter(policy.metric_leaves, COUNTS))
+        counts = ", ".join(filter(policy.metric_leaves, HEALTH_COUNTS))
         yield f"  they have changed{f'; its numbers of {counts}' if counts else ''}"
     if policy.hours is not None:
         yield f"hours: only {policy.hours.open}"

@@ -112,12 +112,12 @@ from pydantic import (
 
 from fluffle.base.toml_file import read_toml
 from fluffle.schemas import Plan, UserError
+from fluffle.schemas.messages import HEALTH_COUNTS, HEALTH_VERDICTS, SiteHealth
 from fluffle.schemas.table_base import NonNegative, Positive, Table
 from fluffle.schemas.tables.secure_aggregation import PublicKey
 from fluffle.schemas.tables.update_steps import Clip, Custom, Noise, Sparsify, UpdateStep
 from fluffle.schemas.wire.auc_bins import AucBins
 from fluffle.schemas.wire.field_types import MAX_METRIC, MAX_METRICS
-from fluffle.schemas.wire.site_health import COUNTS, VERDICTS, SiteHealth
 
 #: The tensors into which the steps of [[update]] turn the trainable weights.
 MADE_BY_STEPS = ("sparse/", "range/trainable/", "range/sparse/")
@@ -485,9 +485,9 @@ class SitePolicy(Table):
 
     def part_of(self, health: SiteHealth, plan: Plan) -> SiteHealth:
         """Returns what may be sent of a site's health in this run."""
-        kept = [name for name in COUNTS if not self.metric_leaves(name)]
+        kept = [name for name in HEALTH_COUNTS if not self.metric_leaves(name)]
         kept += ["rows"] if (health.rows or 0) < self.min_count else []
-        kept += [] if self.shares_results(plan) else VERDICTS
+        kept += [] if self.shares_results(plan) else HEALTH_VERDICTS
         return health.model_copy(update=dict.fromkeys(kept))
 
     def objection_to_count(self, patients: int) -> str:

@@ -3,7 +3,8 @@
 The folder has the files of ``model_store`` and ``version.json``. A version replaces the model
 unless it is clearly worse on the recent held-out rows. A model of another architecture or encoding
 cannot be measured, so its stored results stand in. Without a model, the version is compared with
-untrained weights. The files follow a decision within seconds, or later if writing them takes long.
+untrained weights. The files follow a decision within seconds. While better versions
+keep coming, they follow more rarely if writing them takes long.
 """
 
 import json
@@ -107,6 +108,8 @@ class CurrentModel:
         #: The results with which the model in use has yet to be written.
         self._unwritten: dict[str, Any] | None = None
         self._write_at = 0.0
+        #: When the model was replaced, unless the site has tried to write it since.
+        self._replaced_at = math.inf
         #: While the site reads other columns, it would misjudge versions and misname their inputs.
         self.is_frozen = False
         #: The run and the version of the files, if there are any.
@@ -173,7 +176,7 @@ class CurrentModel:
         return Verdict(new.number)
 
     def _use(self, new: Version, examples: int, metrics: Mapping[str, float]) -> None:
-        self._in_use = new
+        self._in_use, self._replaced_at = new, time.monotonic()
         self._unwritten = {
             "held_out_examples": examples or None,
             "metrics": defined_metrics(metrics),
@@ -183,7 +186,8 @@ class CurrentModel:
         """Update the files if that is due, and return whether it was. now: without a pause."""
         started = time.monotonic()
         version, facts, plan = self._in_use, self._unwritten, task.opened
-        if not (version and facts and plan) or (started < self._write_at and not now):
+        due = min(self._write_at, self._replaced_at + _WRITE_EVERY_S)  # no better one may come
+        if not (version and facts and plan) or (started < due and not now):
             return False
         if self.is_frozen:
             return False
@@ -198,7 +202,7 @@ class CurrentModel:
             self._say(
                 logging.WARNING, f"version {version.number} cannot be written: {describe(error)}"
             )
-        seconds = time.monotonic() - started
+        seconds, self._replaced_at = time.monotonic() - started, math.inf
         self._write_at = started + max(_WRITE_EVERY_S, seconds / _WRITING_SHARE)
         return True
 

@@ -17,7 +17,7 @@ from fluffle.base.durable_files import make_folders, replace_file
 from fluffle.base.output_files import explain_os_errors
 from fluffle.schemas import Tensors, UserError
 from fluffle.schemas.codec import pack, unpack
-from fluffle.schemas.wire.site_health import COUNTS, SiteHealth
+from fluffle.schemas.messages import HEALTH_COUNTS, SiteHealth
 from fluffle.site.measurements.train_test_overlap import SeenExamples
 from fluffle.site.service.run_provenance import fingerprint
 from fluffle.site.training_process.process import ChildLost, TaskFailed
@@ -91,7 +91,7 @@ class GrowingData:
     @property
     def health(self) -> SiteHealth:
         """What the last reading has found."""
-        counts = self.sources.model_dump(include={*COUNTS}) if self.sources else {}
+        counts = self.sources.model_dump(include={*HEALTH_COUNTS}) if self.sources else {}
         changed_at = self._known.read_at or self.edition or None
         return SiteHealth(**counts, changed_at=changed_at, is_unreadable=bool(self.trouble))
 
