@@ -18,7 +18,8 @@ SECOND_RELEASE = "0.2.0"
 #: With the rules 1, of releases up to 0.5.0, a second split by groups reuses the lots of the first,
 #: and a stratified split does not even out the clients' shares. With the rules 2, of 0.6.0, the
 #: validation share may divide the copies of an example, and data sets may disagree on classes.
-SPLIT_RULES = 3
+#: With the rules 3, up to 0.10.0, the validation share ignores the times.
+SPLIT_RULES = 4
 #: The largest number of names in a message.
 _MAX_NAMES = 12
 

@@ -263,17 +263,28 @@ class Run:
         an ArrayTask, the value is a dict of the task's arrays.
 
         The result is the last version, or with ``patience`` the best one. If only the clients have
-        models, as with ``weights.keep``, use ``model_of(client=…)``.
+        models, as with ``weights.keep``, use ``model_of(client=…)``. If the task has a
+        ``preprocess``, you can call only the models of ``model_of(preprocess=…)``.
         """
         return self.model_of()
 
-    def model_of(self, version: int | str | None = None, *, client: int | str | None = None) -> Any:
+    def model_of(
+        self,
+        version: int | str | None = None,
+        *,
+        client: int | str | None = None,
+        preprocess: bool | None = None,
+    ) -> Any:
         """Build the task's model with the weights of a version.
 
         Args:
             version: "last", "best" or the number of a version. Default: the run's result.
             client: The name or number of a client, to build this client's own model. A run with
                 ``weights.keep`` needs this argument.
+            preprocess: For a task with ``preprocess``. True gives a model that applies it, and so
+                takes inputs like the task's data. It has the task's own model as its attribute
+                ``model``. False gives the task's model, for inputs that you have prepared. Without
+                this argument, the model can be read and saved, but not called.
 
         Returns:
             A compiled Keras model, an ``nn.Module`` for a ``TorchTask``, or a dict of arrays for an
@@ -283,6 +294,8 @@ class Run:
             UserError: If the run folder does not contain this version. It keeps only some versions
                 (``aggregation.keep_versions``).
         """
+        from fluffle.results.prediction import for_inputs
+
         tensors, state = self.weights(version), self._state(client)
         with self._plan() as plan:
             model = run_model(self.folder, plan, self._places, tensors, state)
@@ -290,7 +303,7 @@ class Run:
                 from fluffle.worker.training.keras.saving import note_returned
 
                 note_returned(model)
-        return model
+            return for_inputs(model, self.folder, plan, self._places, preprocess)
 
     def predict(
         self,

@@ -12,6 +12,7 @@ import fluffle as fl
 from fluffle.config.task_defaults import require_clients
 from fluffle.plugins.code_files import is_installed
 from fluffle.schemas import Experiment
+from fluffle.schemas.tables.task_and_partition import PartitionTable, TaskTable
 
 WARDS = """
 import numpy as np
@@ -162,3 +163,20 @@ def test_a_package_on_the_path_is_not_the_users_code(monkeypatch):
     Path("lab/their_net-1.dist-info/RECORD").write_text("their_net/__init__.py,,\n")
     monkeypatch.syspath_prepend("lab")
     assert (is_installed("their_net.layers"), is_installed("my_net")) == (True, False)
+
+
+@pytest.mark.parametrize("rules", ["", "3"])
+def test_after_a_split_by_time_the_latest_examples_validate(rules, monkeypatch):
+    monkeypatch.setenv("FLUFFLE_SPLIT_RULES", rules)
+    days = np.random.default_rng(0).permutation(100)
+    train, _ = fl.ClientData(days[:, None] * 1.0, days * 0.5).split(0.2, times=days)
+
+    class Days(fl.Task):
+        def dataset(self):
+            return train.examples
+
+        model = test = dataset
+
+    task = Days.of(TaskTable(clients=2), PartitionTable(), 0)
+    task.validation_share = 0.1
+    assert (sorted(train.x[task.decided_on[1], 0]) == [*range(72, 80)]) == (not rules)

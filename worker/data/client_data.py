@@ -164,6 +164,7 @@ class ClientData:
             missing=self.missing,
             clients=self.clients,
             groups=self._distinct(self.groups),
+            times=self.times if self.division.line else None,
             division=self.division,
             files=self.files,
         )

@@ -88,6 +88,8 @@ class Description:
     clients: tuple[str, ...] = ()
     #: With ``shared_groups=False``, these are the names of ``groups.qualify_groups``.
     groups: NDArray[Any] | None = None
+    #: Only for a part of a split, whose times are numbers or dates.
+    times: NDArray[Any] | None = None
     division: Division = field(default_factory=Division)
     files: FileCells | None = None
     #: One entry for each data set from which the examples came in batches.

@@ -54,7 +54,7 @@ class Readings:
     def add(self, source: str, examples: int, description: Description) -> None:
         """Record a reader's result. It replaces an earlier reading of the same rows."""
         others = [one for one in self.entries if (one.source, one.examples) != (source, examples)]
-        without_rows = replace(description, table=None, groups=None, files=None)
+        without_rows = replace(description, table=None, groups=None, times=None, files=None)
         self.entries = [*others, ReaderEntry(source, examples, without_rows)][-_MAX_ENTRIES:]
         if reading := description.reading:
             self.files[reading.path, reading.choice] = reading

@@ -230,11 +230,14 @@ def validation_examples(
     by_rows = held_out_indices(count_examples(y), share, seed, owners)
     stratify = about.division.stratify if stratify is None else stratify
     groups = about.groups
-    if groups is None and not stratify:
+    # A stratified share or a group that must keep its side cannot follow the times.
+    may_follow_times = not stratify and (groups is None or not about.division.stable)
+    times = about.times if may_follow_times else None
+    if groups is None and times is None and not stratify:
         return by_rows
     whose = np.zeros(count_examples(y), np.int8) if owners is None else np.asarray(owners)
     stable = groups is None or (about.division.stable and not stratify)
-    chosen = Split(share, seed + _VALIDATION, stratify, stable).chosen(y, whose, groups, None)
+    chosen = Split(share, seed + _VALIDATION, stratify, stable).chosen(y, whose, groups, times)
     is_needed = ~np.isin(whose, whose[~chosen])  # each client must keep an example
     if groups is not None and is_needed.any():
         _, numbers = numbered_groups(groups)

@@ -97,7 +97,7 @@ def split_rules() -> int:
     """Returns the ``SPLIT_RULES`` that the present run follows."""
     run = _present_run()
     # A script may split its data before the run is known.
-    asked = {"1": 1, "2": 2}.get(os.environ.get("FLUFFLE_SPLIT_RULES", ""), SPLIT_RULES)
+    asked = {"1": 1, "2": 2, "3": 3}.get(os.environ.get("FLUFFLE_SPLIT_RULES", ""), SPLIT_RULES)
     if run is None:
         return asked
     # The releases of ``read_as`` stored no rules.

@@ -41,9 +41,14 @@ def describe(task: Task, earlier: DataDescription) -> DataDescription:
         read_as=earlier.read_as,
         split_rules=earlier.split_rules,
         files=files,
-        has_preprocess=getattr(task.preprocess, "__func__", None) not in _UNCHANGED,
+        has_preprocess=has_preprocess(task),
         parts={f"{part}()": _facts_of_part(task, part, pair) for part, pair in examples.items()},
     )
+
+
+def has_preprocess(task: Task) -> bool:
+    """Returns whether the task may change the inputs before the model gets them."""
+    return getattr(task.preprocess, "__func__", None) not in _UNCHANGED
 
 
 def _facts_of_part(task: Task, part: str, examples: Examples) -> ExampleFacts:

@@ -317,6 +317,8 @@ class Task(ABC):
         owners = self.owners() if self.partition.kind == "natural" else None
         training = _cached_examples(self, "dataset")
         about = description_of(training)
+        if split_rules() < 4 or self._fluffle.deals_patients:
+            about = replace(about, times=None)
         how = self.validation_share, self.seed, self._fluffle.stratify
         chosen = validation_examples(training.y, about, owners, *how)  # it also checks the owners
         # With DP-SGD, the side of a row must not depend on the values of other rows.
@@ -325,6 +327,7 @@ class Task(ABC):
         if originals is None:
             return chosen
         firsts = np.unique(originals)
+        about = about if about.times is None else replace(about, times=about.times[firsts])
         y = map_structure(lambda array: np.asarray(array)[firsts], training.y)
         whose = np.zeros(len(originals), np.int8) if owners is None else np.asarray(owners)
         is_held = np.isin(originals, firsts[validation_examples(y, about, whose[firsts], *how)])

@@ -12,6 +12,7 @@ from numpy.typing import NDArray
 from fluffle.base.errors import requires_extra
 from fluffle.base.input_files import note_input
 from fluffle.plugins.user_code import HERE
+from fluffle.results import preprocessed_models
 from fluffle.results.model_loading import (
     SourcePaths,
     engine_of_run,
@@ -25,7 +26,7 @@ from fluffle.worker.data.nested_arrays import map_structure
 from fluffle.worker.language.inference import classify_texts, generate_text
 from fluffle.worker.language.task import LanguageTask
 from fluffle.worker.tasks.array_task import ArrayTask
-from fluffle.worker.tasks.data_description import facts_without_sites
+from fluffle.worker.tasks.data_description import facts_without_sites, has_preprocess
 from fluffle.worker.tasks.registry import load_task, users_code
 from fluffle.worker.tasks.task import Task
 
@@ -55,7 +56,7 @@ def predictions(
         raise UserError(
             f"{folder} does not show how a table becomes the model's inputs. For this, dataset() "
             "must return the examples of a reader such as read_csv, or of their split(), without "
-            "a change. Prepare the inputs yourself, and pass them to run.model."
+            "a change. Encode the table yourself, and pass it to run.model."
         )
     with requires_extra("data", "reading tables needs pyarrow"):
         from fluffle.worker.files.prediction_rows import inputs_of
@@ -70,6 +71,25 @@ def predictions(
     with nullcontext() if task is None else users_code(task):
         outputs = engine.predict(model, caller, x[~is_empty])
     return map_structure(partial(_with_gaps, is_empty), outputs) if is_empty.any() else outputs
+
+
+def for_inputs(
+    model: Any, folder: Path, plan: Plan, places: SourcePaths, preprocess: bool | None
+) -> Any:
+    """As the argument ``preprocess`` of ``Run.model_of`` says. Call it inside ``plan_of_run``."""
+    if preprocess is False or isinstance(model, dict):
+        return model
+    is_there = last_stage(folder).data.has_preprocess
+    if is_there is None:  # the task comes with Fluffle, or an aggregator alone has led the run
+        is_there = (task := task_of(plan)) is not None and has_preprocess(task)
+    if not (is_there or places.preprocess) or plan.task.name == f"{HERE}:KerasTask":
+        return model
+    is_keras = engine_of_run(folder, plan, places).uses_keras
+    if preprocess is None:
+        return preprocessed_models.undecided(model, is_keras)
+    function = _preprocessor(folder, plan, places, task_of(plan)).preprocess
+    wrap = preprocessed_models.keras_with if is_keras else preprocessed_models.torch_with
+    return wrap(model, function)
 
 
 def _preprocessor(folder: Path, plan: Plan, places: SourcePaths, task: Task | None) -> Any:

@@ -183,7 +183,7 @@ def test_a_function_may_add_tokens_and_an_adapter(tiny: Path, tmp_path: Path) ->
     # A run of 0.5.0 had another default, and continues with it.
     fl.run(versions=1, out=tmp_path / "earlier", learning_rate=5e-5, **keys)
     stages = tmp_path / "earlier/provenance.json"
-    stages.write_text(stages.read_text().replace('"split_rules": 3,', ""))
+    stages.write_text(stages.read_text().replace('"split_rules": 4,', ""))
     assert fl.run(versions=2, out=stages.parent, **keys).experiment.training.learning_rate == 5e-5
     fl.run(versions=1, out=tmp_path / "second", initial=tmp_path / "first/adapter", **keys)
 
