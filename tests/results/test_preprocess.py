@@ -18,7 +18,9 @@ def check(run, outputs_of):
         outputs_of(run.model, X)
     raw = outputs_of(run.model_of(preprocess=True), X)
     assert np.mean(raw.argmax(1) == Y) == pytest.approx(run.accuracy)
-    np.testing.assert_allclose(outputs_of(run.model_of(preprocess=False), scaled(X)), raw, atol=1e-5)
+    np.testing.assert_allclose(
+        outputs_of(run.model_of(preprocess=False), scaled(X)), raw, atol=1e-5
+    )
 
 
 @pytest.mark.tensorflow

@@ -75,7 +75,9 @@ def description_in(array: Any) -> Description:
     if array.shape[-1:] != (len(found.columns),) or array.strides[-1] < 0:
         found = replace(found, columns=())
     has_all_rows = found.groups is not None and array.shape[:1] == found.groups.shape
-    return found if has_all_rows and array.strides[0] > 0 else replace(found, groups=None, times=None)
+    return (
+        found if has_all_rows and array.strides[0] > 0 else replace(found, groups=None, times=None)
+    )
 
 
 def reduced_array(array: Any) -> tuple[Any, ...]:

@@ -53,7 +53,7 @@ def torch_with(model: Any, preprocess: Preprocess) -> Any:
 
     from fluffle.worker.engines.torch.step.forward_and_loss import call_model
 
-    class WithPreprocess(nn.Module):
+    class WithPreprocess(nn.Module):  # type: ignore[misc]
         def __init__(self) -> None:
             super().__init__()
             self.model = model
