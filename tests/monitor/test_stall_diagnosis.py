@@ -26,7 +26,10 @@ AT_WORK = Participant(name="far", slots=1, heard_at=0.0)
         ({"turns": IDLE}, "3 turns wait, but no worker has started any of them"),
         ({"turns": IDLE, "virtual": True}, ""),
         ({"in_flight": None, "turns": [], "workers": 0}, "No site is connected"),
-        ({"in_flight": None, "turns": [], "phase": "initialising"}, "An evaluator must make"),
+        (
+            {"in_flight": None, "turns": [], "phase": "initialising"},
+            "An evaluator or a site without a policy must make",
+        ),
         ({"broker": "the broker has no memory left"}, "the broker has no memory left"),
         ({"failed_in_a_row": 2, "failure": "KeyError"}, ""),
         ({"failed_in_a_row": 3, "failure": "KeyError"}, "The last 3 trainings have failed"),

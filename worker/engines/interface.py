@@ -10,9 +10,9 @@ import importlib.util
 import os
 import threading
 from abc import ABC, abstractmethod
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, ClassVar
+from typing import TYPE_CHECKING, Any, ClassVar, NoReturn
 
 from fluffle.base.command_lines import install_command
 from fluffle.schemas import UserError
@@ -178,6 +178,14 @@ class Engine(ABC):
 
         task: None for a Keras model that needs no ``preprocess``.
         """
+
+    def with_preprocess(self, model: Any, preprocess: Callable[[Any], Any]) -> Any:
+        """Returns a model that first prepares its inputs, and has the given one as ``model``."""
+        return model
+
+    def refusing_calls(self, model: Any, refuse: Callable[..., NoReturn]) -> Any:
+        """Returns the model, which can still be read and saved, but calls ``refuse`` for inputs."""
+        return model
 
     def model_for_folder(self, plan: Plan, weights: Tensors) -> Any:
         """Returns the model as a run's folder stores it."""

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NoReturn
 
 import numpy as np
 from numpy.typing import NDArray
@@ -62,6 +62,26 @@ class KerasEngine(Engine):
         if x.dtype == "float64":  # ``predict`` would round long codes to float32
             return model.predict_on_batch(inputs)
         return model.predict(inputs, verbose=0)
+
+    def with_preprocess(self, model: keras.Model, preprocess: Callable[[Any], Any]) -> keras.Model:
+        import keras
+
+        class WithPreprocess(keras.Model):  # type: ignore[misc]
+            def __init__(self) -> None:
+                super().__init__(autocast=False)  # a training gives preprocess the data's own dtype
+                self.model, self.built = model, True
+
+            def call(self, inputs: Any, training: bool = False) -> Any:
+                return self.model(preprocess(inputs), training=training)
+
+        whole = WithPreprocess()
+        if model.compiled:
+            whole.compile_from_config(model.get_compile_config())
+        return whole
+
+    def refusing_calls(self, model: keras.Model, refuse: Callable[..., NoReturn]) -> keras.Model:
+        model.call = refuse
+        return model
 
     def save(self, model: keras.Model, plan: Plan, path: Path) -> None:
         from fluffle.worker.training.keras.saving import save

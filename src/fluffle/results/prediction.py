@@ -4,7 +4,7 @@ from contextlib import nullcontext
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any
+from typing import Any, NoReturn
 
 import numpy as np
 from numpy.typing import NDArray
@@ -12,7 +12,6 @@ from numpy.typing import NDArray
 from fluffle.base.errors import requires_extra
 from fluffle.base.input_files import note_input
 from fluffle.plugins.user_code import HERE
-from fluffle.results import preprocessed_models
 from fluffle.results.model_loading import (
     SourcePaths,
     engine_of_run,
@@ -84,12 +83,21 @@ def for_inputs(
         is_there = (task := task_of(plan)) is not None and has_preprocess(task)
     if not (is_there or places.preprocess) or plan.task.name == f"{HERE}:KerasTask":
         return model
-    is_keras = engine_of_run(folder, plan, places).uses_keras
+    engine = engine_of_run(folder, plan, places)
     if preprocess is None:
-        return preprocessed_models.undecided(model, is_keras)
-    function = _preprocessor(folder, plan, places, task_of(plan)).preprocess
-    wrap = preprocessed_models.keras_with if is_keras else preprocessed_models.torch_with
-    return wrap(model, function)
+        return engine.refusing_calls(model, _refuse)
+    return engine.with_preprocess(
+        model, _preprocessor(folder, plan, places, task_of(plan)).preprocess
+    )
+
+
+def _refuse(*_: object, **__: object) -> NoReturn:
+    """No value shows whether an input is already prepared, so the user must say it."""
+    raise UserError(
+        "the run's task has a preprocess, which this model lacks. For inputs like those of the "
+        "task's data, use run.model_of(preprocess=True). If you prepare the inputs yourself, use "
+        "run.model_of(preprocess=False)."
+    )
 
 
 def _preprocessor(folder: Path, plan: Plan, places: SourcePaths, task: Task | None) -> Any:

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NoReturn
 
 import numpy as np
 from numpy.typing import NDArray
@@ -149,6 +149,15 @@ class TorchEngine(Engine):
 
         assert task is not None
         return outputs_of(model, task, x)
+
+    def with_preprocess(self, model: nn.Module, preprocess: Callable[[Any], Any]) -> nn.Module:
+        from fluffle.worker.engines.torch.model.inference import WithPreprocess
+
+        return WithPreprocess(model, preprocess).eval()
+
+    def refusing_calls(self, model: nn.Module, refuse: Callable[..., NoReturn]) -> nn.Module:
+        model.register_forward_pre_hook(refuse)
+        return model
 
     def save(self, model: nn.Module, plan: Plan, path: Path) -> None:
         """Write the model's ``state_dict`` as a safetensors file. Raises: UserError, OSError."""

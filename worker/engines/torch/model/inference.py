@@ -1,5 +1,6 @@
-"""Applies a trained PyTorch model to the inputs of a table."""
+"""Applies a trained PyTorch model to inputs that the task has not prepared yet."""
 
+from collections.abc import Callable
 from typing import Any
 
 import numpy as np
@@ -12,6 +13,18 @@ from fluffle.worker.engines.torch.step.forward_and_loss import call_model
 from fluffle.worker.tasks.task import Task
 
 _BATCH_SIZE = 1024
+
+
+class WithPreprocess(nn.Module):  # type: ignore[misc]
+    """A model that takes inputs like the task's data."""
+
+    def __init__(self, model: nn.Module, preprocess: Callable[[Any], Any]) -> None:
+        super().__init__()
+        self.model, self._preprocess = model, preprocess
+
+    def forward(self, x: Any) -> Any:
+        """Returns the model's outputs."""
+        return call_model(self.model, self._preprocess(x))
 
 
 def outputs_of(model: nn.Module, task: Task, x: NDArray[np.float32]) -> Any:
