@@ -34,7 +34,13 @@ from fluffle.schemas.wire.field_types import (
 )
 from fluffle.schemas.wire.headers import EVALUATION_FIELDS, FACTS
 from fluffle.schemas.wire.task_headers import RunTask
-from fluffle.schemas.wire.update_facts import UpdateFacts, UpdateOrigin, from_json, to_json
+from fluffle.schemas.wire.update_facts import (
+    SiteHealth,
+    UpdateFacts,
+    UpdateOrigin,
+    from_json,
+    to_json,
+)
 
 #: The name of a client's state after a training. The name is empty before the client's first
 #: training.
@@ -349,32 +355,6 @@ class Evaluation(Message):
     def has_test(self) -> bool:
         """Whether the model was tested on test examples, not only on validation examples."""
         return not self.metrics or not all(name.startswith(VALIDATION) for name in self.metrics)
-
-
-#: The fields of ``SiteHealth`` that a site's policy treats like metrics with these names.
-HEALTH_COUNTS = ("rows", "bad_rows", "unknown_categories")
-#: Those that follow from results on held-out rows.
-HEALTH_VERDICTS = ("version_in_use", "keeps_earlier_model")
-
-
-class SiteHealth(Strict):
-    """What a site of an endless run says in each heartbeat about its rows and its model. None means
-    that it does not know a value, or may not tell it.
-    """
-
-    #: The examples on which the site trains.
-    rows: Count | None = None
-    #: When the site has last found other rows, or first read them, in seconds since 1970.
-    changed_at: Count | None = None
-    #: The rows that the site leaves out, because it cannot read one of their cells.
-    bad_rows: Count | None = None
-    #: The cells with a word that is none of their column's categories.
-    unknown_categories: Count | None = None
-    #: Whether the site keeps its earlier rows, because it cannot read the new ones at all.
-    is_unreadable: bool | None = None
-    #: The version in the site's folder ``current``, or whether that is still an earlier run's.
-    version_in_use: Count | None = None
-    keeps_earlier_model: bool | None = None
 
 
 class Event(Message):

@@ -8,8 +8,8 @@ from collections.abc import Callable, Iterator
 
 from fluffle.aggregator.coordinator.coordinator import Coordinator
 from fluffle.schemas import Event
-from fluffle.schemas.messages import SiteHealth
 from fluffle.schemas.wire.run_status import SITE_REPORTED_S
+from fluffle.schemas.wire.update_facts import SiteHealth
 
 _log = logging.getLogger(__name__)
 

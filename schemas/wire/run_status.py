@@ -8,8 +8,8 @@ from typing import Annotated
 
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
-from fluffle.schemas.messages import SiteHealth
 from fluffle.schemas.wire.field_types import Count, Metrics, Seconds
+from fluffle.schemas.wire.update_facts import SiteHealth
 
 #: A snapshot names at most this many turns, and at most this many workers. The other turns and
 #: workers are only counted.

@@ -25,7 +25,7 @@ from fluffle.broker import Envelope
 from fluffle.commands.status import folder_status
 from fluffle.runner.current_model import update_current
 from fluffle.schemas import Event, Experiment, UserError
-from fluffle.schemas.messages import SiteHealth
+from fluffle.schemas.wire.update_facts import SiteHealth
 from tests.aggregator.growing_sites import SLOPES, WEIGHTS, GrowingSites
 from tests.aggregator.ledger.rollback_command import rollback
 from tests.aggregator.scripted_sites import SiteFederation

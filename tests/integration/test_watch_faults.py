@@ -20,8 +20,8 @@ from fluffle.broker.topology import Topology
 from fluffle.commands.status import broker_status, folder_status
 from fluffle.report.page import write_report
 from fluffle.schemas import Event
-from fluffle.schemas.messages import SiteHealth
 from fluffle.schemas.wire.run_status import RESTS
+from fluffle.schemas.wire.update_facts import SiteHealth
 from tests.aggregator.growing_sites import SLOPES, GrowingSites
 from tests.broker.tls import Certificates, SecureNode
 from tests.browser import Browser

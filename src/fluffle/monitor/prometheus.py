@@ -34,8 +34,9 @@ from fluffle.schemas import (
     Message,
     UserError,
 )
-from fluffle.schemas.messages import VALIDATION, SiteHealth
+from fluffle.schemas.messages import VALIDATION
 from fluffle.schemas.wire.rejection_reasons import REASONS
+from fluffle.schemas.wire.update_facts import SiteHealth
 
 if TYPE_CHECKING:
     from fluffle.aggregator.service import AggregatorService

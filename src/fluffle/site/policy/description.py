@@ -3,8 +3,8 @@
 from collections.abc import Iterator
 from decimal import Decimal
 
-from fluffle.schemas.messages import HEALTH_COUNTS
 from fluffle.schemas.wire.auc_bins import MAX_BINS
+from fluffle.schemas.wire.update_facts import HEALTH_COUNTS
 from fluffle.site.policy.rules import AllowedNames, SitePolicy
 
 

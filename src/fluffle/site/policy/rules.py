@@ -112,12 +112,12 @@ from pydantic import (
 
 from fluffle.base.toml_file import read_toml
 from fluffle.schemas import Plan, UserError
-from fluffle.schemas.messages import HEALTH_COUNTS, HEALTH_VERDICTS, SiteHealth
 from fluffle.schemas.table_base import NonNegative, Positive, Table
 from fluffle.schemas.tables.secure_aggregation import PublicKey
 from fluffle.schemas.tables.update_steps import Clip, Custom, Noise, Sparsify, UpdateStep
 from fluffle.schemas.wire.auc_bins import AucBins
 from fluffle.schemas.wire.field_types import MAX_METRIC, MAX_METRICS
+from fluffle.schemas.wire.update_facts import HEALTH_COUNTS, HEALTH_VERDICTS, SiteHealth
 
 #: The tensors into which the steps of [[update]] turn the trainable weights.
 MADE_BY_STEPS = ("sparse/", "range/trainable/", "range/sparse/")

@@ -17,7 +17,7 @@ from fluffle.base.durable_files import make_folders, replace_file
 from fluffle.base.output_files import explain_os_errors
 from fluffle.schemas import Tensors, UserError
 from fluffle.schemas.codec import pack, unpack
-from fluffle.schemas.messages import HEALTH_COUNTS, SiteHealth
+from fluffle.schemas.wire.update_facts import HEALTH_COUNTS, SiteHealth
 from fluffle.site.measurements.train_test_overlap import SeenExamples
 from fluffle.site.service.run_provenance import fingerprint
 from fluffle.site.training_process.process import ChildLost, TaskFailed
