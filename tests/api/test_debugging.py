@@ -98,7 +98,7 @@ def test_the_display_makes_way_for_a_debugger(tmp_path):
             os.close(terminal)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("level", ["info", "debug"])
 def test_an_error_before_the_run_shows_the_own_frames(tmp_path, level):
     write_task(tmp_path, always=True)

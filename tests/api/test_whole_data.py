@@ -150,7 +150,7 @@ def test_other_processes_have_a_scripts_cached_draw_and_can_start_processes():
     assert done.returncode == 0, done.stderr
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_script_that_multiprocessing_imports_again_starts_no_second_run():
     assert "Put the call of fl.run under if __name__" in run_script("True", 0).stderr
 

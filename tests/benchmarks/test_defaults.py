@@ -5,6 +5,7 @@ import pytest
 pytestmark = [pytest.mark.slow, pytest.mark.network]
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     "seed", [2, *(pytest.param(s, marks=pytest.mark.nightly) for s in (3, 7, 8, 33))]
 )

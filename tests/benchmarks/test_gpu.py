@@ -33,7 +33,7 @@ def test_each_program_of_the_race_learns(programs):
     assert all(int(row[5].rstrip("%")) > 50 for row in table)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("script", ["host.py", "free_gpu.py"])
 def test_the_host_is_measured(script):
     ((model, *rates),) = table_of(script, "0.01")

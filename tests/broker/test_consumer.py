@@ -10,6 +10,7 @@ from fluffle.broker.topology import DELIVERY_LIMIT, Topology
 pytestmark = pytest.mark.rabbitmq
 
 
+@pytest.mark.nightly
 def test_limits_that_change_while_the_channel_opens_return_no_message(
     fragile, federation, ports, update
 ):

@@ -75,7 +75,7 @@ def url(node: SecureNode, certificates: Certificates, proxy: ConnectProxy, tmp_p
     )
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.rabbitmq
 def test_updates_go_through_the_proxy_and_come_back_after_it_has_cut_them_off(
     node: SecureNode, certificates: Certificates, proxy: ConnectProxy, url: str, federation: str

@@ -361,7 +361,7 @@ def team(rabbit: RabbitMQHarness) -> Iterator[Clients]:
     clients.close()
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_run_in_which_everything_is_deleted_once_ends_well(
     rabbit: RabbitMQHarness, team: Clients, ports: Ports, tmp_path: Path, until: Until
 ) -> None:

@@ -24,6 +24,7 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return folder
 
 
+@pytest.mark.nightly
 def test_every_page_of_docs_is_in_the_site_and_in_its_navigation(site: Path) -> None:
     navigation = (site / "index.html").read_text()
     for page in [*pages(), *TRANSLATED]:

@@ -183,6 +183,7 @@ def test_a_tuning_with_checkpoints_survives_a_bad_gpu(
     wait_for_nothing_on(good, bad)
 
 
+@pytest.mark.nightly
 @on_hosts
 def test_ctrl_c_loses_no_work_and_a_deadly_run_only_fails(
     rental: Rental, start: Start, tmp_path: Path

@@ -117,6 +117,7 @@ def test_it_compresses_and_keeps_state_as_any_other(tmp_path: Path) -> None:
     assert "set training.keep_state = true" in output
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("was", "becomes", "why"),
     [

@@ -283,6 +283,7 @@ every_updates = 0
 """
 
 
+@pytest.mark.nightly
 def test_rounds_of_sites_go_on_without_one_that_stops_and_one_that_is_rejected(
     tmp_path: Path, start: Start, rabbitmq: Any, federation: str
 ) -> None:

@@ -62,6 +62,7 @@ def test_a_broker_that_is_not_there_is_tried_visibly_and_then_named(
         assert len(one.output.strip().splitlines()) >= 3, "the retries are not visible"
 
 
+@pytest.mark.nightly
 @pytest.mark.rabbitmq
 def test_a_broker_that_takes_no_more_queues_is_named(
     start: Start, server: Node, experiment: Path, tmp_path: Path

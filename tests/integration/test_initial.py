@@ -166,6 +166,7 @@ def test_a_head_that_differs_keeps_the_tasks_weights_and_is_said_by_layer(
     ]
 
 
+@pytest.mark.nightly
 def test_a_file_of_another_precision_gets_the_tasks_dtype(folder: Path) -> None:
     theirs = saved(folder / "half.keras", outputs=3, dtype="float16")
     found = initial_weights(folder / "half.keras", experiment(weights={"freeze": ["dense/*"]}))

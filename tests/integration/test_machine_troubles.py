@@ -116,6 +116,7 @@ def test_a_sleeping_and_then_a_killed_aggregator_lose_no_training(start, broker,
     assert is_as_on_one_healthy_worker(start)
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(("fault", "cause"), [("kills", "was killed"), ("poisons", "device-side")])
 def test_a_client_that_destroys_workers_is_named_and_the_run_goes_on(
     start, broker, monkeypatch, fault, cause

@@ -95,6 +95,7 @@ def test_all_workers_train_a_small_model_and_only_the_first_tries_it(start, brok
     assert (others, first > 1) == ([1, 1], True)
 
 
+@pytest.mark.nightly
 def test_a_run_with_worker_processes_saves_its_model(start, broker, tmp_path):
     run = start("run", *ENDLESS[1:3], "--set=experiment.versions=1", "--workers=1", *broker)
     assert run.wait() == 0, run.output

@@ -170,7 +170,7 @@ def test_a_round_waits_for_a_site_that_measures_another_model(wards):
     assert "4 updates counted" in ends(lead)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_site_answers_for_statistics_and_for_a_table(wards):
     after_a_run(wards)
     assert "all sites" in ends(wards.start("statistics", "new.toml", *wards.place))

@@ -98,6 +98,7 @@ def test_the_organiser_chooses_no_rows_and_statistics_outlast_a_removed_one(
     assert after["examples"] == pytest.approx(199, abs=15)
 
 
+@pytest.mark.nightly
 def test_a_changed_policy_holds_at_once(wards: Federation) -> None:
     folder, site, _ = approved(wards, "[statistics]\n")
     (folder / "data/hold").touch()

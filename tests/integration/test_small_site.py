@@ -27,6 +27,7 @@ def start_sites(wards: Federation, **patients: int) -> None:  # noqa: F811
         says("site", "approve", folder, study, "--data", folder / "data")
 
 
+@pytest.mark.nightly
 def test_the_organiser_hears_why_and_does_not_wait(wards: Federation) -> None:  # noqa: F811
     start_sites(wards, large=200, small=1)
     lead = wards.lead("new", "out")

@@ -18,7 +18,7 @@ def test_each_example_is_short() -> None:
 
 
 @in_tensorflow
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("method", METHODS)
 @pytest.mark.parametrize("clock", ["virtual", pytest.param("real", marks=pytest.mark.rabbitmq)])
 def test_a_method_learns_and_is_replayed(method, clock, start, tmp_path, monkeypatch, request):

@@ -67,6 +67,7 @@ METHODS = {
 }
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("name", METHODS)
 def test_it_ends_like_a_run_that_never_stopped(name: str, tmp_path: Path) -> None:
     save_files(tmp_path)

@@ -63,6 +63,7 @@ SITES = {
     "fluffle_site_far",
     "fluffle_site_bad_rows",
     "fluffle_site_unreadable",
+    "fluffle_site_rows",
     "fluffle_site_rows_changed_timestamp_seconds",
     "fluffle_site_unknown_categories",
     "fluffle_site_version_in_use",

@@ -444,7 +444,7 @@ def test_a_report_that_is_written_again_has_the_same_bytes(tmp_path: Path) -> No
     assert written[0] == written[1]
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_several_runs_are_laid_over_each_other_beside_the_first(report: Path) -> None:
     html = report.read_text()
     assert "<h2>To 50 % accuracy</h2>" in html

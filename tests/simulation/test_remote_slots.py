@@ -132,6 +132,7 @@ def test_a_breakpoint_is_reached_in_the_process_of_the_run(tmp_path, in_one_thre
     assert set(clients) == {"1"}
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("how", [signal.SIGINT, signal.SIGKILL])
 def test_no_process_outlives_the_run_which_continues_anywhere(tmp_path, how, in_one_thread):
     file = write_drift(tmp_path, "hang")

@@ -98,7 +98,7 @@ class World:
         return [entry for entry in self.logs[site].entries() if entry["what"] == what]
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.tensorflow
 @pytest.mark.parametrize("mode", ["cohort", "concurrent"])
 def test_scaffold_survives_crashes_and_rejections_in_any_order(tmp_path: Path, mode: str) -> None:

@@ -40,7 +40,7 @@ def test_a_better_version_is_always_used(shop: Shop) -> None:
     assert [shop.answer(slope).version_in_use for slope in (2, 2.013, 2.0129)] == [1, 2, 3]
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_other_columns_reach_the_model_only_after_the_run_has_accepted_them(shop: Shop) -> None:
     def columns() -> list[str]:
         shop.stop()

@@ -23,6 +23,7 @@ def kept(before: dict[int, int], after: dict[int, int], rows: range) -> dict[int
     return before | after
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("sandbox", [False, pytest.param(True, marks=pytest.mark.nightly)])
 def test_rows_keep_their_sides_however_the_file_changes(shop: Shop, sandbox: bool) -> None:
     if sandbox:
@@ -119,6 +120,7 @@ def test_a_site_with_a_policy_refuses_a_window(shop: Shop, said: list[str]) -> N
     wait_until(lambda: any("but the run has task.window" in line for line in said))
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("is_open", [False, True])
 def test_only_a_site_without_a_policy_uses_a_worse_version_that_is_held(
     shop: Shop, is_open: bool

@@ -183,7 +183,7 @@ def test_withdraw_ends_all_versions(page, ada):
     assert [one.state for one in StudyStore(Path("site")).all()] == ["withdrawn"] * 2
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_the_buttons_belong_to_the_chosen_study(page, ada):
     first = approved("The first.")
     studies = StudyStore(Path("site"))
@@ -228,7 +228,7 @@ def next_link(page):
     return says("site", "page", "site", "--link", "--port", page.url.rpartition(":")[2]).strip()
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_the_link_in_a_browsers_history_opens_nothing(page, tmp_path):
     proposed()
     with chromium(tmp_path) as browser:

@@ -233,7 +233,7 @@ def test_a_reload_keeps_the_view_and_the_dialog_names_only_a_mapping_that_exists
     ada.sees("It was rejected by Ada")
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_person_follows_a_study_through_three_versions(page, ada):
     first = proposed(purpose="The first.").sha256
     (SITE / "own.toml").write_text(MAPPING)

@@ -194,6 +194,7 @@ def test_two_versions_are_trained_in_other_orders_of_examples(site: Path) -> Non
     assert federation.nothing()
 
 
+@pytest.mark.nightly
 def test_what_fails_at_a_site_is_said_there_in_full_and_sent_as_its_kind_alone(site: Path) -> None:
     # Given a site whose data break the training
     (site / "broken").touch()

@@ -194,7 +194,7 @@ def refusals_of(site, rows):
     return answers, [text for one in site.messages() if (text := getattr(one, "reason", ""))]
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("rows", [f"{ROWS}unclear,no\n", FEW_ROWS], ids=["odd", "few"])
 def test_under_a_budget_the_table_chooses_no_text(tmp_path, rows):
     site = Site(tmp_path, f"{OF_SITE}[patient_table]\n")

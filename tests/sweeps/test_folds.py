@@ -73,6 +73,7 @@ def test_the_report_has_the_table_and_no_test_over_folds():
     assert "t-test" not in page
 
 
+@pytest.mark.nightly
 def test_a_validator_has_no_part_in_the_encoding(swept):
     _, rows, _ = swept
     text = Path("heart.toml").read_text().replace(", standardize = [0, 1]", "")

@@ -110,6 +110,7 @@ def test_a_halving_that_was_stopped_goes_on_and_decides_the_same(toy: Path) -> N
     assert again == made_at(done)
 
 
+@pytest.mark.nightly
 def test_processes_share_a_halving(toy: Path) -> None:
     done = sweep(toy, jobs=2)
     assert lengths(done)[0.5] == {(42, 8), (43, 8)}
@@ -118,6 +119,7 @@ def test_processes_share_a_halving(toy: Path) -> None:
     assert sum(int(read_run_meta(run.folder)["epoch"]) for run in done) == 20
 
 
+@pytest.mark.nightly
 def test_a_setting_that_fails_goes_no_further_and_is_tried_again(toy: Path) -> None:
     # Given a task that fails with what would be the best
     code = toy.parent / "clouds.py"

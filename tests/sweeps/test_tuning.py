@@ -93,6 +93,7 @@ def made_at(done: fl.Sweep) -> dict[Path, int]:
     return {file: file.stat().st_mtime_ns for file in done.folder.glob("**/events.jsonl")}
 
 
+@pytest.mark.nightly
 def test_each_method_is_tuned_and_repeated_as_by_hand(toy: Path) -> None:
     done = sweep(toy, {**CASES, "Plain": {}}, tune=GRIDS, tune_seeds=2, seeds=2)
     hashes = {
@@ -194,6 +195,7 @@ def test_own_values_of_a_key_replace_those_for_all(toy: Path) -> None:
     assert done.chosen == {"Rounds": {"rate": 0.1}, "Buffer": {"rate": 0.2}}
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("seed", "told"), [(1042, "after 1 of 3 tuning runs"), (43, "after 1 of 2 runs")]
 )

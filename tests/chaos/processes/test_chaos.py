@@ -46,7 +46,7 @@ def counted(out: Path, clients: set[str]) -> Counter[str]:
 @pytest.mark.parametrize(
     ("experiment", "count"),
     [
-        (COMMON + COHORT, FAULTS),
+        pytest.param(COMMON + COHORT, FAULTS, marks=pytest.mark.nightly),
         (COMMON + CONCURRENT, max(3, FAULTS // 4)),
         pytest.param(COMMON + SCAFFOLD, FAULTS, marks=pytest.mark.nightly),
         pytest.param(IN_PARTS, FAULTS, marks=pytest.mark.nightly),

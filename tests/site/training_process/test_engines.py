@@ -149,6 +149,7 @@ def test_a_language_task_whose_base_is_on_the_hub(lab):
     assert "adapter" in stored_after_equal_training(lab, LANGUAGE, task={"hub_models": [BASE]})
 
 
+@pytest.mark.nightly
 @pytest.mark.tensorflow
 def test_the_service_imports_neither_the_task_nor_a_framework(lab):
     write_rows(lab)

@@ -160,6 +160,7 @@ def test_a_signal_for_all_processes_of_a_site_lets_the_training_finish(lab):
     assert lab.trains(0)
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("policy", ["", SANDBOX], ids=["plain", "sandbox"])
 def test_no_process_outlives_a_killed_site(stderr, lab, policy):
     # With PyDLL, no other thread of the child can run.

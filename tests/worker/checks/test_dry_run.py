@@ -229,6 +229,7 @@ class Grown(keras.Model):
         return self.last(x)
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("make", [lambda: keras.Sequential([layers.Dense(1)]), Grown])
 def test_a_model_from_a_script_brings_its_loss_and_metrics(make: Any) -> None:
     # Given a model as a script for `fit` makes it: without an input, and compiled

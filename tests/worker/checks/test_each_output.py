@@ -107,6 +107,7 @@ def test_the_tokens_of_a_second_input_are_checked() -> None:
         trainer_of(fl.keras_task(model, data, data))
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("outputs", [1, 2])
 def test_weighted_metrics_are_reported_beside_the_others(outputs: int) -> None:
     model = one_output() if outputs == 1 else two_outputs(listed, BY_NAME)

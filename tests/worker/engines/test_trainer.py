@@ -368,6 +368,7 @@ def test_integer_and_frozen_weights_survive() -> None:
     assert not np.array_equal(tensors["trainable/0"], base["trainable/0"])
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("task", "optimizer"),
     [
