@@ -20,7 +20,7 @@ def test_pytorch_predicts_after_preprocess(tmp_path: Path) -> None:
     model = torch.nn.Linear(len(INPUTS), 2)
     task = fl.torch_task(model, {"a": train, "b": other}, test, preprocess=lambda x: x * 2)
     run = simulate(tmp_path, task, partition="natural")
-    expected = run.model(torch.from_numpy(EXPECTED * 2)).detach()
+    expected = run.model_of(preprocess=False)(torch.from_numpy(EXPECTED * 2)).detach()
     np.testing.assert_allclose(run.predict(NEW), expected, atol=1e-4)
     with pytest.raises(fl.UserError, match="preprocess=function"):
         next_day(run).predict(NEW)
