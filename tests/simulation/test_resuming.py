@@ -385,3 +385,50 @@ def test_comments_and_line_ends_make_no_other_code(
     with caplog.at_level("INFO", "fluffle"):
         run("parts")
     assert "resuming at version 5" in caplog.text
+
+
+REMEMBERING = """
+import numpy as np
+from fluffle import ArrayTask
+
+class Mean(ArrayTask):
+    def __init__(self, *arguments, **named):
+        super().__init__(*arguments, **named)
+        self.calls, self.kept, self.log, self.rng = 0, {}, [], np.random.default_rng(0)
+
+    def weights(self):
+        return {"w": np.zeros(2)}
+
+    def client_indices(self, client):
+        return np.arange(5)
+
+    def train(self, weights, client, rng, state):
+        BODY
+        return {"w": weights["w"] + step}, 5, {}, None
+
+    def evaluate(self, weights):
+        return {"loss": float(weights["w"].sum())}
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("body", "attribute"),
+    [
+        ("self.calls += 1; step = 1 / self.calls", "calls"),
+        ("step = self.kept[client] = self.kept.get(client, 0) / 2 + np.ones(2)", "kept"),
+        ("step = self.rng.random()", "rng"),
+        ("step = self.kept.setdefault(client, np.full(2, int(client))); self.log.append(1)", None),
+    ],
+)
+def test_state_in_a_task_is_noticed_but_a_cache_or_a_log_is_none(
+    here: Path, caplog: pytest.LogCaptureFixture, body: str, attribute: str | None
+) -> None:
+    (here / "mean.py").write_text(REMEMBERING.replace("BODY", body))
+    keys = {"task": "mean.py:Mean", "clients": 3, "clock": "virtual", "slots": 1, "progress": False}
+    fl.run(out="parts", versions=4, **keys)
+    with caplog.at_level("INFO", "fluffle"):
+        parts = fl.run(out="parts", versions=8, **keys)
+    assert parts.model["w"].tolist() == fl.run(out="whole", versions=8, **keys).model["w"].tolist()
+    assert (f"because Mean.{attribute} changes" in caplog.text) == bool(attribute)
+    assert ("starts again" in caplog.text) == bool(attribute)

@@ -212,20 +212,28 @@ def test_a_site_with_too_few_rows_takes_part_when_it_has_enough(shop: Shop) -> N
     assert shop.receive(lambda one: one.type == "client-update").examples > 200
 
 
-def test_a_study_keeps_its_rows_and_has_no_current_model(lab: Lab) -> None:
-    rows = lab.data / "rows"
+def test_a_study_takes_no_new_rows_drops_deleted_ones_and_has_no_current_model(lab: Lab) -> None:
+    rows = lab.data / "rows.csv"
     rows.write_text("1\n")
-    body = 'metrics["rows"] = vars(self).setdefault("n", (self.data_dir / "rows").stat().st_size)'
+    size = '(self.data_dir / "rows.csv").stat().st_size'
+    body = f'metrics["rows"] = vars(self).setdefault("n", {size})'
     lab.approve(task_with(body))
     lab.start()
     assert lab.answer(1).metrics == {"rows": 2}
     rows.write_text("1\n2\n")
     update = lab.answer(2)
     assert (update.metrics, update.optional_facts()) == ({"rows": 2}, {})
+    reading = lab.children()
+    rows.write_text("2\n3\n4\n")  # longer than before, but without the first patient
+    wait_until(lambda: not reading & lab.children())
+    assert lab.answer(3).metrics == {"rows": 6}
     assert not (lab.folder / "current").exists()
 
 
-def test_a_privacy_budget_keeps_its_rows(shop: Shop) -> None:
+def test_a_privacy_budget_takes_no_new_rows_and_drops_deleted_ones(
+    shop: Shop, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level("INFO", "fluffle")
     shop.tables = {"update": [{"kind": "clip", "norm": 1.0}, {"kind": "noise", "std": 100.0}]}
     shop.start(privacy={"epsilon": 10.0}, steps={"clip_norm": 1.0, "noise_std": 100.0})
     assert shop.answer().examples == 150
@@ -233,3 +241,6 @@ def test_a_privacy_budget_keeps_its_rows(shop: Shop) -> None:
     update = shop.answer()
     assert (update.examples, update.optional_facts()) == (150, {})
     assert shop.evaluations[-1].version_in_use is None
+    shop.data.write_text(HEADER + lines(range(4, 200)))
+    wait_until(lambda: "rows have been deleted or changed" in caplog.text)
+    assert shop.answer().examples == 147

@@ -6,6 +6,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from math import inf
 from pathlib import Path
+from typing import NamedTuple
 
 #: Files are at rest if they stay the same for so many seconds. Others are read after the tries.
 _REST_S = 0.5
@@ -18,11 +19,20 @@ _FREE_READINGS = 2
 _LONGEST_PAUSE_S = 600.0
 #: A reading that has failed is repeated after so many seconds, and then ever more rarely.
 _FIRST_RETRY_S = 5.0
-_TEXTS = (".csv", ".tsv", ".jsonl", ".ndjson")
+TEXT_TABLES = (".csv", ".tsv", ".jsonl", ".ndjson")
 
-#: For each file: its inode, its size, and the times of its last changes.
-_Listing = dict[Path, tuple[int, int, int, int]]
-_UNREAD = (0, 0, 0, 0)
+
+class FileFacts(NamedTuple):
+    """What differs after a file has been written or replaced."""
+
+    inode: int
+    size: int
+    mtime_ns: int
+    ctime_ns: int
+
+
+_Listing = dict[Path, FileFacts]
+_UNREAD = FileFacts(0, 0, 0, 0)
 
 
 class FileWatch:
@@ -52,7 +62,7 @@ class FileWatch:
 
     def fail(self) -> None:
         """Note that the reading has failed. Its cause may pass, such as a lack of memory."""
-        if _list(self.paths) != self._read:  # a repetition must not delay the next look
+        if list_files(self.paths) != self._read:  # a repetition must not delay the next look
             self._note_read(has_news=False)
         self._is_reading = False
         self._retry_at = time.monotonic() + self._retry_s
@@ -60,11 +70,11 @@ class FileWatch:
 
     def _note_read(self, has_news: bool) -> None:
         self._is_reading = False
-        listing = _list(self.paths)
+        listing = list_files(self.paths)
         now = time.time_ns()
         is_first = not self._read
         self._read = {  # a file that has changed meanwhile counts as unread
-            file: _UNREAD if self._began_ns <= facts[-1] <= now else facts
+            file: _UNREAD if self._began_ns <= facts.ctime_ns <= now else facts
             for file, facts in listing.items()
         }
         self._in_vain = 0 if has_news else min(self._in_vain + 1, 20)
@@ -82,7 +92,7 @@ class FileWatch:
             return True
         if started < self._look_at:
             return False
-        has_changed = _list(self.paths) != self._read
+        has_changed = list_files(self.paths) != self._read
         self._look_at = started + (time.monotonic() - started) / _SHARE
         return has_changed
 
@@ -92,17 +102,17 @@ class FileWatch:
 
     def wait_for_rest(self) -> None:
         """Give a program that is writing a few seconds to finish."""
-        listing = _list(self.paths)
+        listing = list_files(self.paths)
         for _ in range(_TRIES):
             time.sleep(_REST_S)
-            before, listing = listing, _list(self.paths)
+            before, listing = listing, list_files(self.paths)
             if before == listing:
                 return
 
     def unfinished_file(self) -> Path | None:
         """Returns a changed table whose last line lacks its line break, if there is one."""
-        for file, facts in _list(self.paths).items():
-            if facts != self._read.get(file) and file.suffix.lower() in _TEXTS:
+        for file, facts in list_files(self.paths).items():
+            if facts != self._read.get(file) and file.suffix.lower() in TEXT_TABLES:
                 with suppress(OSError), file.open("rb") as text:
                     text.seek(-2, os.SEEK_END)
                     if not text.read().rstrip(b"\0").endswith((b"\n", b"\r")):  # also UTF-16
@@ -110,12 +120,15 @@ class FileWatch:
         return None
 
 
-def _list(paths: Iterable[Path]) -> _Listing:
+def list_files(paths: Iterable[Path]) -> _Listing:
+    """Returns the files at these paths and below them."""
     listing: _Listing = {}
     for file in (file for path in paths for file in _files_at(path)):
         with suppress(OSError):  # it has just been renamed
             status = file.stat()
-            listing[file] = status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns
+            listing[file] = FileFacts(
+                status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns
+            )
     return listing
 
 

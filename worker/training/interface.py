@@ -88,6 +88,8 @@ class TrainingResult:
     sums: Tensors = field(default_factory=dict)
     #: None without DP-SGD.
     privacy_unit: PrivacyUnit | None = None
+    #: An attribute of the task that trainings change, as ``Class.attribute``.
+    own_state: str | None = None
 
 
 @dataclass(frozen=True, slots=True)

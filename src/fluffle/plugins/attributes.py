@@ -3,9 +3,17 @@
 import hashlib
 import io
 import pickle
+from collections.abc import Iterator
 from contextlib import suppress
+from itertools import islice
 from types import FunctionType
 from typing import Any
+
+import numpy as np
+
+#: ``ValueWatch`` looks at so many entries of a collection or an array, and so many levels deep.
+_ENTRIES = 256
+_LEVELS = 2
 
 
 class AttributeWatch:
@@ -34,6 +42,44 @@ class AttributeWatch:
         )
         self.changed = next((f"{kind.__name__}.{name}" for name in differing), None)
         self._hashes = now
+
+
+class ValueWatch:
+    """Finds an attribute of a task in which a number, an array or a generator is changed by use.
+
+    A cache or a log only gains entries, and a model gets its weights for each training, so neither
+    is state. Only the uses 1, 2, 4, 8, … are compared.
+    """
+
+    def __init__(self, watched: object) -> None:
+        self._watched = watched
+        self._uses = 0
+        self._first: dict[tuple[object, ...], object] = {}
+        #: ``Class.attribute``, once an attribute has changed.
+        self.changed: str | None = None
+
+    def see_use(self) -> None:
+        """Call this after each use. Several threads may do so."""
+        self._uses = uses = self._uses + 1
+        if self.changed or uses.bit_count() != 1:
+            return
+        for path, value in _values_in(own_attributes(self._watched), ()):
+            if self._first.setdefault(path, value) != value:
+                self.changed = f"{type(self._watched).__name__}.{path[0]}"
+
+
+def _values_in(held: Any, path: tuple[object, ...]) -> Iterator[tuple[tuple[object, ...], object]]:
+    match held:
+        case int() | float() | np.generic():
+            yield path, repr(held)  # NaN would differ from itself
+        case np.ndarray():
+            yield path, held.flat[:_ENTRIES].tobytes()
+        case np.random.Generator():
+            yield path, repr(held.bit_generator.state)
+        case dict() | list() if len(path) <= _LEVELS:
+            entries = held.items() if isinstance(held, dict) else enumerate(held)
+            for key, entry in [*islice(entries, _ENTRIES)]:
+                yield from _values_in(entry, (*path, key))
 
 
 def attribute_hashes(attributes: dict[str, Any]) -> dict[str, bytes]:

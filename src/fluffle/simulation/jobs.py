@@ -65,6 +65,8 @@ class TrainingOutcome:
     norms: dict[str, float] | None
     #: Why no weight has changed. The run's process logs it, because nobody sees a slot's log.
     unchanged: str | None
+    #: As in ``TrainingResult``.
+    own_state: str | None
 
 
 @dataclass(slots=True)
@@ -97,7 +99,8 @@ class SimulatedTraining:
         if self.begun is not None:
             arrives = self.trained_at + self.begun.outcome.upload_s(payload_bytes(update.tensors))
             update = update.model_copy(update={"slot_s": arrives - self.begun.at})
-        return TrainingOutcome(update, kept, norms, why_unchanged(self.step, trained))
+        unchanged = why_unchanged(self.step, trained)
+        return TrainingOutcome(update, kept, norms, unchanged, trained.own_state)
 
     def _noise(self) -> np.random.Generator:
         # Everybody who knows the seed can compute this noise, so the noise protects no data. A

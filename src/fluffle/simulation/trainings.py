@@ -28,11 +28,12 @@ class PendingTraining:
 
     step: TrainClient
     member: BundledTraining
-    bundles: Bundles
+    trainings: Trainings
 
     def wait(self) -> UpdateAndState:
         """Returns the result as the aggregator takes it. Raises: the training's error."""
-        result: TrainingOutcome = self.bundles.wait(self.member)
+        result: TrainingOutcome = self.trainings.bundles.wait(self.member)
+        self.trainings.own_state = self.trainings.own_state or result.own_state
         warn_if_unchanged(self.step, result.unchanged)
         update = result.update
         if result.norms is not None:
@@ -43,11 +44,11 @@ class PendingTraining:
 
     def abandon(self) -> None:
         """Drop the result, so that nobody waits for it."""
-        self.bundles.abandon(self.member)
+        self.trainings.bundles.abandon(self.member)
 
     def is_done(self) -> bool:
         """Returns whether the training has ended. If it has not begun, it begins now."""
-        return self.bundles.is_done(self.member)
+        return self.trainings.bundles.is_done(self.member)
 
 
 class Trainings:
@@ -61,6 +62,8 @@ class Trainings:
         self.bundles = Bundles(pool, self._job)
         #: The trainer that all slots share, if the engine has one.
         self._shared = PlanCache(make_trainer)
+        #: An attribute of the task that a training has changed. No checkpoint has it.
+        self.own_state: str | None = None
 
     def submit(
         self,
@@ -80,7 +83,7 @@ class Trainings:
         training = SimulatedTraining(step, trained_at, seconds, begun)
         length = examples * (step.epochs or 1)
         member = self.bundles.submit(trained_at, shape, training, length, bool(turn.exact_version))
-        return PendingTraining(step, member, self.bundles)
+        return PendingTraining(step, member, self)
 
     def _job(self, trainings: Sequence[SimulatedTraining]) -> TrainingJob:
         states = [load_state(self.states, training.step) for training in trainings]

@@ -324,7 +324,7 @@ class VirtualRun:
             version=coordinator.version,
             virtual_s=self.clock.now,
             wall_s=self.earlier_s + began - self._started,
-            own_state=self._own_state.changed_attribute(),
+            own_state=self._own_state.changed_attribute() or self._clients.trainings.own_state,
             has_waited=coordinator.has_waited,
         )
         constants = coordinator.run, coordinator.plan

@@ -17,6 +17,7 @@ from fluffle.base.global_random import has_torch
 from fluffle.base.input_files import reading_for_task
 from fluffle.base.logs import WarnOnce
 from fluffle.base.signatures import signature_of
+from fluffle.plugins.attributes import ValueWatch
 from fluffle.schemas import Plan, Tensors, UserError
 from fluffle.schemas.messages import VALIDATION
 from fluffle.schemas.tables.training import TrainingTable
@@ -79,6 +80,7 @@ class _Shared:
 
     keys: TrainingKeys
     seeding: Seeding
+    attributes: ValueWatch
     warn: WarnOnce = field(default_factory=lambda: WarnOnce(_log, in_scripts=True))
 
 
@@ -91,7 +93,7 @@ def begin_run(task: ArrayTask, training: TrainingTable) -> _Shared:
             f"Fluffle sets the argument epochs of {type(task).__name__}.train (training.epochs)."
         )
     keys = TrainingKeys(training, arguments)
-    shared = _Shared(keys, Seeding(task))
+    shared = _Shared(keys, Seeding(task), ValueWatch(task))
     vars(task)["_of_run"] = shared
     task.training = keys.outside_turns
     return shared
@@ -172,6 +174,7 @@ class ArrayTrainer(LocalTrainer):
             raise UserError(
                 "train() returned a state. To keep this state, set training.keep_state = true."
             )
+        self._shared.attributes.see_use()
         trained = TrainingResult(
             self._checked(local, base, wanted),
             int(examples),
@@ -179,6 +182,7 @@ class ArrayTrainer(LocalTrainer):
             time.perf_counter() - started,
             extra=checked_extras(sent[0], "train() returned as its fifth value") if sent else {},
             state=_kept_state(after or {}),
+            own_state=self._shared.attributes.changed,
         )
         if type(self._task).dataset is not ArrayTask.dataset:
             self._check_examples(job.client, trained)

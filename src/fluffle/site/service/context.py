@@ -1,5 +1,6 @@
 """What all parts of a site's service share."""
 
+import logging
 import shlex
 from dataclasses import replace
 from functools import partial
@@ -13,6 +14,7 @@ from fluffle.site.gate.gate import Gate
 from fluffle.site.measurements.held_out_metrics import HeldOut
 from fluffle.site.measurements.train_test_overlap import OverlapDetector
 from fluffle.site.service.current_model import CurrentModel, Verdict, Version
+from fluffle.site.service.given_rows import GivenRows
 from fluffle.site.service.growing_data import GrowingData
 from fluffle.site.service.run_provenance import run_record
 from fluffle.site.studies.store import StudyStore
@@ -33,6 +35,8 @@ from fluffle.worker.services.client_state_store import ClientStates
 from fluffle.worker.services.model_receiver import ReceivedModel, with_weights
 from fluffle.worker.services.shutdown import Shutdown
 from fluffle.worker.tasks.task_hash_check import OtherTask
+
+_log = logging.getLogger(__name__)
 
 #: Keras keeps some memory for each model that it saves, so a new child follows after so many.
 _WRITINGS_OF_CHILD = 500
@@ -83,6 +87,8 @@ class SiteContext(Supervisor):
         self._judged = ("", False)
         #: Whether the present child has got ``ExpectGrowth``.
         self._expects_growth = False
+        #: What the present child has read, if it expects no growth.
+        self._given = GivenRows(None)
         self._decisions_stamp: object = None
         self._counted_bytes = 0
         self._writings = 0
@@ -268,6 +274,13 @@ class SiteContext(Supervisor):
         if self.gate.choice is not None and self.task_choice.is_withdrawn(self.gate.choice):
             self.task.close()
 
+    def end_outdated_child(self) -> None:
+        """End an idle child with rows that have been deleted or changed. Call this regularly."""
+        if self.task.opened and self._given.have_gone():
+            _log.info("rows have been deleted or changed, so the site reads its data again")
+            self.task.close()
+            self.gate.forget_count()
+
     def check_start(self) -> None:
         """A site that stops finishes its training, but waits neither for a job nor for the hub."""
         if self.shutdown.told.is_set():
@@ -285,6 +298,8 @@ class SiteContext(Supervisor):
         if launcher := self._launches.launch.launcher:
             about["launcher"] = shlex.join(launcher)
         self.gate.record("process", **about, sandbox=sandbox)
+        self._given = GivenRows(None if self._expects_growth else source.data)
+        self._given.note()
 
     def growth(self, plan: Plan) -> ExpectGrowth | None:
         """See ``Supervisor``."""
@@ -295,6 +310,7 @@ class SiteContext(Supervisor):
 
     def on_open(self, plan: Plan, ask: Ask) -> None:
         """See ``Supervisor``."""
+        self._given.note()
         data = self.data if self._expects_growth else None
         sources = data.list_sources(ask) if data else None
         if self.gate.choice is not None:

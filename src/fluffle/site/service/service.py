@@ -190,6 +190,7 @@ class SiteService(Service):
                 if machine.has_timed_out("unlisted"):
                     raise UserError(machine.reason)
                 self._site.end_withdrawn_child()
+                self._site.end_outdated_child()
                 if self._releases is not None:
                     self._releases.catch_up()
                 has_news |= self._proposal_handler is not None and self._proposal_handler.catch_up()
