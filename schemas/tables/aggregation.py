@@ -91,8 +91,8 @@ class AggregationTable(Table):
     #: If an update has waited this many seconds in the open buffer, save the buffer in the ledger.
     hold_s: Positive = 60.0
     #: After this many evaluations in a row without a better result, the aggregator multiplies its
-    #: learning rate by plateau_factor. experiment.best_by says how results are compared.
-    #: Default: never.
+    #: learning rate by plateau_factor. A result is better if its loss is, or the metric of
+    #: experiment.best_by. Default: never.
     plateau_patience: int | None = Field(None, ge=1)
     #: The factor by which the aggregator multiplies its learning rate; see plateau_patience.
     plateau_factor: Annotated[Fraction, OnlyWith("plateau_patience")] = 0.5

@@ -5,9 +5,12 @@
     f <- f * factor, after ``patience`` evaluations in a row that are no better than the best before
 
 Plateau can wrap any strategy. The factor f scales the strategy's server learning rate.
-``experiment.best_by`` says which evaluation is better. An evaluation affects the next version that
-is made. The ledger records the number of this version. Values that are not trained (batch-norm
-statistics), integers and booleans come from the wrapped strategy.
+An evaluation is better if the metric of ``experiment.best_by`` is, or the loss. An accuracy alone
+often stays the same while the model learns, and each shorter step would make that more likely.
+
+An evaluation affects the next version that is made. The ledger records the number of this version.
+Values that are not trained (batch-norm statistics), integers and booleans come from the wrapped
+strategy.
 """
 
 from collections.abc import Mapping
@@ -21,9 +24,11 @@ from fluffle.aggregator.strategies.base import State, model_of, with_evaluations
 from fluffle.aggregator.strategies.evaluation_score import score_of
 from fluffle.schemas import ClientUpdate, Tensors
 
-#: An array of four numbers: f, the best score, the number of evaluations since the last improvement
-#: or change of f, and whether there was any evaluation (0 or 1).
+#: An array with f, the best score, the number of evaluations since the last improvement or change
+#: of f, whether there was any evaluation (0 or 1), and the best score of the loss. A run from
+#: before 0.11.0 lacks the last number, and goes on without it, so that it can be replayed.
 _STATE = "server/plateau"
+_LOWEST = np.finfo(np.float64).min
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,7 +43,7 @@ class Plateau(Wrapper):
         """Returns the first state of the wrapped strategy. The factor f, by which steps are
         multiplied, is 1.
         """
-        return {**self.inner.init(weights), _STATE: np.array([1.0, 0.0, 0.0, 0.0])}
+        return {**self.inner.init(weights), _STATE: np.array([1.0, 0.0, 0.0, 0.0, _LOWEST])}
 
     def accept(self, state: State, update: ClientUpdate, staleness: int) -> State:
         """Add an update to the buffer, as the wrapped strategy does."""
@@ -50,19 +55,19 @@ class Plateau(Wrapper):
         """
         kept = state[_STATE]
         state = {**with_evaluations(self.inner, state, [(version, metrics)]), _STATE: kept}
-        f, best, waited, seen = kept
+        f, best, waited, seen, *of_loss = kept
         score = score_of(metrics, self.best_by)
         if score is None:
             return state
+        waited += 1
         if not seen or score > best:
-            best = score
-            waited = 0.0
-        else:
-            waited += 1
+            best, waited = score, 0.0
+        if of_loss and (by_loss := score_of(metrics, "loss")) is not None and by_loss > of_loss[0]:
+            of_loss, waited = [by_loss], 0.0
         if waited >= self.patience:
             f = f * self.factor
             waited = 0.0
-        return {**state, _STATE: np.array([f, best, waited, 1.0])}
+        return {**state, _STATE: np.array([f, best, waited, 1.0, *of_loss])}
 
     def step(self, state: State) -> State:
         """Make the next version: x <- x + f (step(x) - x)"""

@@ -117,6 +117,16 @@ def test_steps_get_shorter_by_the_factor_after_so_many_that_are_no_better() -> N
     assert steps == [1, 1, 1, 0.25, 0.25, 0.25, 0.0625]
 
 
+def test_an_accuracy_that_stays_is_no_plateau_while_the_loss_falls() -> None:
+    strategy = Plateau(FedBuff(Sgd(1.0), constant), 1, 0.5)
+    state = strategy.init({"trainable/0": np.zeros(1, np.float32)})
+    factors = []
+    for version, loss in enumerate([0.9, 0.8, 0.7, 0.7, 0.6]):
+        state = strategy.on_evaluation(state, version, {"accuracy": 0.5, "loss": loss})
+        factors.append(state["server/plateau"][0])
+    assert factors == [1, 1, 1, 0.5, 0.5]
+
+
 def test_an_evaluation_takes_effect_once_with_the_next_version_and_through_a_crash(
     tmp_path: Path,
 ) -> None:
