@@ -227,7 +227,7 @@ services:
       - metrics:/prometheus
 
   grafana:
-    image: grafana/grafana:${GRAFANA_TAG:-12.0.0}
+    image: grafana/grafana:${GRAFANA_TAG:-12.4.15}
     profiles: [monitoring]
     restart: on-failure:5
     depends_on: *after-passwords
