@@ -27,7 +27,7 @@ from fluffle.base.durable_files import make_folders, replace_file
 from fluffle.base.errors import printable
 from fluffle.plugins.code_files import CodeFiles, code_sha256, files_of, hashes_of
 from fluffle.plugins.normalised_code import normalise_code
-from fluffle.plugins.user_code import is_custom
+from fluffle.plugins.user_code import HERE, is_custom
 from fluffle.schemas import Experiment, UserError
 from fluffle.schemas.metadata.provenance import SPLIT_RULES, ProvenanceStage
 from fluffle.schemas.metadata.surroundings import Surroundings
@@ -123,6 +123,11 @@ def code_change(
     files = _as_stored(files_of(named_classes(experiment), code), folder)
     for stage in stages_of(folder, meta)[-1:]:
         if name := changed_file(stage, files):
+            if experiment.task.name == f"{HERE}:{name.removesuffix('.py')}":  # no file of the user
+                return (
+                    f"The task's code, model or settings were changed after the run in {folder} "
+                    f"had started. Restore them as {folder / CODE / name} describes"
+                )
             return (
                 f"{name} was changed after the run in {folder} had started. Restore the original "
                 f"from {folder / CODE / name}"

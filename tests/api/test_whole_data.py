@@ -180,3 +180,23 @@ def test_after_a_split_by_time_the_latest_examples_validate(rules, monkeypatch):
     task = Days.of(TaskTable(clients=2), PartitionTable(), 0)
     task.validation_share = 0.1
     assert (sorted(train.x[task.decided_on[1], 0]) == [*range(72, 80)]) == (not rules)
+
+
+@pytest.mark.tensorflow
+@pytest.mark.slow
+@pytest.mark.parametrize("metrics", [None, ["acc"]])
+def test_the_accuracy_of_keras_leaves_out_what_the_loss_does(tmp_path, metrics):
+    import keras
+
+    rng = np.random.default_rng(0)
+    x = rng.integers(1, 9, (300, 6)) * (np.arange(6) < rng.integers(1, 7, (300, 1)))
+    y = (x % 3 + 1) * (x > 0)
+    layers = [keras.layers.Embedding(9, 4), keras.layers.Dense(4, "softmax")]
+    model = keras.Sequential([keras.Input((6,), dtype="int32"), *layers])
+    loss = keras.losses.SparseCategoricalCrossentropy(ignore_class=0)
+    model.compile("adam", loss, metrics=metrics)
+    task = fl.keras_task(model, (x, y), (x, y))
+    run = fl.run(task=task, clients=2, versions=2, clock="virtual", slots=1, out=tmp_path / "run")
+    is_right = np.asarray(run.model(x)).argmax(-1) == y
+    assert run.accuracy == pytest.approx(is_right[y > 0].mean())
+    assert run.accuracy > is_right.mean()

@@ -56,4 +56,10 @@ def test_with_pytorch(tmp_path):
     task = fl.torch_task(torch.nn.Linear(4, 2), (X, Y), (X, Y), preprocess=scaled)
     run = fl.run(task=task, clients=2, versions=3, learning_rate=0.1, out=tmp_path / "run")
     check(run, lambda model, x: model(torch.from_numpy(x)).detach().numpy())
+    check(run, lambda model, x: model.forward(torch.from_numpy(x)).detach().numpy())
     assert [*run.model.state_dict()] == ["weight", "bias"]
+    with pytest.raises(fl.UserError, match=r"prepared twice.*preprocess=False"):
+        fl.torch_task(run.model_of(preprocess=True), (X, Y), (X, Y), preprocess=scaled)
+    other = fl.torch_task(torch.nn.Linear(4, 2, bias=False), (X, Y), (X, Y), preprocess=scaled)
+    with pytest.raises(fl.UserError, match="The task's code, model or settings were changed"):
+        fl.run(task=other, clients=2, versions=3, learning_rate=0.1, out=tmp_path / "run")

@@ -62,6 +62,8 @@ class NamedMetrics:
         if name == "auc":
             scores, truth = map(np.concatenate, zip(*self._ranked, strict=True))
             return _mean(np.array([*map(_auc, scores.T, truth.T, strict=True)]))
+        if name == "accuracy":  # of classes, where Keras's own would count ignored targets
+            return float(self._counts[0].sum() / self._rows)
         if name == "balanced_accuracy":
             return self._balanced_accuracy(*self._counts)
         right, predicted, true = self._averaged(self._counts)

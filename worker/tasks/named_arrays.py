@@ -116,8 +116,9 @@ def arrays_to_tensors(
         tensors[name] = as_tensor(name, array)
     if not any(name.startswith("trainable/") for name in tensors):
         raise UserError(
-            f"{source} has no floating-point array, so there is nothing to learn. Return numbers "
-            f"that can be averaged, not the bytes of a saved model. {advice_for('xgboost.*')}"
+            f"{source} has no floating-point array, so there is nothing to learn. Give counts as "
+            "floats, which are averaged. The bytes of a saved model cannot be averaged. "
+            f"{advice_for('xgboost.*')}"
         )
     return tensors
 

@@ -95,8 +95,8 @@ def _refuse(*_: object, **__: object) -> NoReturn:
     """No value shows whether an input is already prepared, so the user must say it."""
     raise UserError(
         "the run's task has a preprocess, which this model lacks. For inputs like those of the "
-        "task's data, use run.model_of(preprocess=True). If you prepare the inputs yourself, use "
-        "run.model_of(preprocess=False)."
+        "task's data, use run.model_of(preprocess=True). If you or a new task prepare the "
+        "inputs, use run.model_of(preprocess=False)."
     )
 
 

@@ -156,7 +156,7 @@ class TorchEngine(Engine):
         return WithPreprocess(model, preprocess).eval()
 
     def refusing_calls(self, model: nn.Module, refuse: Callable[..., NoReturn]) -> nn.Module:
-        model.register_forward_pre_hook(refuse)
+        model.forward = refuse
         return model
 
     def save(self, model: nn.Module, plan: Plan, path: Path) -> None:

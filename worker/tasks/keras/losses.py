@@ -61,6 +61,7 @@ def compile_model(
     further = given["weighted_metrics"] if given.get("metrics") is not None else None
     if over_all := [*metrics_over_all(task, model).values()]:
         kept = keras_reported_metrics(task, model)
+        over_all += ["acc"] * ("accuracy" in over_all)
         metrics = [one for one in metrics if one not in over_all or one in kept]
     if is_binary(loss):
         fitting = partial(_for_binary_loss, task, model, loss)
@@ -119,6 +120,11 @@ def metrics_over_all(task: Task, model: keras.Model) -> dict[str, Any]:
     # For several outputs, Keras takes a name as the metric of one output.
     has_several = len(getattr(model, "outputs", None) or ()) > 1
     found = [one for one in metrics if is_over_all(one) and not (has_several and one in _OF_KERAS)]
+    # Keras's accuracy also counts the targets that the loss leaves out, such as padding.
+    if loss_argument(loss_of(task, model), "ignore_class") is not None and any(
+        one in ("accuracy", "acc") for one in metrics_of(task, model)
+    ):
+        found.append("accuracy")
     return by_name(found)
 
 

@@ -423,6 +423,12 @@ def torch_task(
             f"{type(model).__name__}. {advice or 'For a Keras model, use keras_task.'}"
         )
 
+    if preprocess is not None and getattr(model, "applies_preprocess", False):
+        raise UserError(
+            "this model already applies a preprocess, so its inputs would be prepared twice. Give "
+            "torch_task run.model_of(preprocess=False)."
+        )
+
     if owners is not None and np.ndim(owners) != 1:
         raise UserError(
             "owners must have one value for each training example. For a column, pass its values, "

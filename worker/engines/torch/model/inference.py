@@ -18,6 +18,8 @@ _BATCH_SIZE = 1024
 class WithPreprocess(nn.Module):  # type: ignore[misc]
     """A model that takes inputs like the task's data."""
 
+    applies_preprocess = True
+
     def __init__(self, model: nn.Module, preprocess: Callable[[Any], Any]) -> None:
         super().__init__()
         self.model, self._preprocess = model, preprocess
