@@ -71,8 +71,10 @@ class Federation(fl.ArrayTask):
         if client.startswith("site-"):
             time.sleep(SECONDS_PER_EXAMPLE * len(y))
         w = {name: array.copy() for name, array in weights.items()}
+        loss = 0.0
         for batch in np.array_split(rng.permutation(len(y)), -(-len(y) // BATCH)):
             hidden, errors = forward(w, x[batch])
+            loss -= np.log(errors[np.arange(len(batch)), y[batch]] + 1e-9).sum()
             errors[np.arange(len(batch)), y[batch]] -= 1
             errors *= RATE / len(batch)
             back = errors @ w["w2"].T * (hidden > 0)
@@ -80,7 +82,7 @@ class Federation(fl.ArrayTask):
             w["b2"] -= errors.sum(0)
             w["w1"] -= x[batch].T @ back
             w["b1"] -= back.sum(0)
-        return w, len(y), {}, {}
+        return w, len(y), {"loss": loss / len(y)}, {}
 
     def evaluate(self, weights):
         _, (x, y) = images()

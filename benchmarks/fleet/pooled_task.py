@@ -19,8 +19,9 @@ class Clothes(ArrayTask):
     def train(self, weights, client, rng, state, version):
         # A metric must be a number. rng would give a repeated turn the same one.
         number = secrets.randbits(48)
-        trained = training.train(str(number), weights, int(str(client)[-1]), version)
-        return *trained, {"training": number}, None
+        losses = []
+        trained = training.train(str(number), weights, int(str(client)[-1]), version, losses=losses)
+        return *trained, {"training": number, "loss": np.mean(losses)}, None
 
     def evaluate(self, weights):
         return {}  # measure.py evaluates, as for the other programs

@@ -29,17 +29,22 @@ class Training(NamedTuple):
 
 
 def train(
-    name: str, weights: Weights, share: int, version: int, steps: int | None = None
+    name: str,
+    weights: Weights,
+    share: int,
+    version: int,
+    steps: int | None = None,
+    losses: list[float] | None = None,
 ) -> tuple[Weights, int]:
     """Train on this machine's one GPU. Returns the new weights and the number of examples.
 
-    steps: this many batches instead of one epoch.
+    steps, losses: as for ``workload.train``.
     """
     machine = int(os.environ["SITE"])
     with (workload.folder() / f"gpu{machine}").open("w") as gpu:
         fcntl.flock(gpu, fcntl.LOCK_EX)
         began = time.time()
-        result = workload.train(weights, share, version, seconds_for(place(), steps), steps)
+        result = workload.train(weights, share, version, seconds_for(place(), steps), steps, losses)
         line = json.dumps([name, machine, share, version, began, time.time()])
         with (workload.folder() / JOURNAL).open("a") as journal:
             journal.write(f"{line}\n")  # NVFlare replaces print

@@ -19,7 +19,9 @@ class Clothes(ArrayTask):
 
     def train(self, weights, client, rng, state, version):
         seconds = 0 if self.is_simulated else workload.TRAINING_S
-        return *workload.train(weights, int(str(client)[-1]), version, seconds), {}, None
+        losses = []
+        trained = workload.train(weights, int(str(client)[-1]), version, seconds, losses=losses)
+        return *trained, {"loss": sum(losses) / len(losses)}, None
 
     def evaluate(self, weights):
         if not self.is_simulated:  # measure.py evaluates, as for the other programs

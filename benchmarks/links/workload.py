@@ -137,11 +137,16 @@ def _batches(examples: int, rng: np.random.Generator) -> Iterator[np.ndarray]:
 
 
 def train(
-    weights: Weights, site: int, version: int, seconds: float = TRAINING_S, steps: int | None = None
+    weights: Weights,
+    site: int,
+    version: int,
+    seconds: float = TRAINING_S,
+    steps: int | None = None,
+    losses: list[float] | None = None,
 ) -> tuple[Weights, int]:
     """Train with SGD. Returns the new weights, and the site's number of examples.
 
-    steps: this many batches instead of one epoch.
+    steps: this many batches instead of one epoch. losses: gets the loss of each batch.
     """
     end = time.monotonic() + seconds
     recipe, seed = settings(folder().parent)
@@ -152,6 +157,8 @@ def train(
         *inputs, logits = activations(weights, x[batch])
         error = np.exp(logits - logits.max(axis=1, keepdims=True))
         error /= error.sum(axis=1, keepdims=True)
+        if losses is not None:
+            losses.append(float(-np.log(error[np.arange(len(batch)), y[batch]] + 1e-9).mean()))
         error[np.arange(len(batch)), y[batch]] -= 1
         error *= recipe.learning_rate / len(batch)
         for layer in reversed(_layers(weights)):
