@@ -35,7 +35,7 @@ def short(seed: int, setting: str) -> float:
 
 
 def lead(kind: str) -> float:
-    draw = sampled.draw if kind == "stragglers" else Trouble.draw
+    draw = sampled.draw if kind in sampled.SPEEDS else Trouble.draw
     fitting = (s for s in count(FIRST) if draw(s).kind == kind and len(draw(s).ends) <= 100)
     curves = (TroubledRun(draw(s)).curve() - in_rounds(draw, s) for s in islice(fitting, 5))
     return float(np.mean([curve[-ROUNDS // 3 :] for curve in curves]))
@@ -50,8 +50,8 @@ def resnet() -> float:
 RULES = {
     "a momentum": (
         (round_step, "MOST_MOMENTUM", 0.0),
-        "sampled stragglers: mean lead",
-        partial(lead, "stragglers"),
+        "sampled clients, equal speeds: mean lead",
+        partial(lead, "equal"),
     ),
     "only while the loss falls": (
         (round_step, "_falls", lambda _: True),
