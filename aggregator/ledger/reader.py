@@ -349,7 +349,7 @@ class LedgerReader:
             yardstick=newest_yardstick(self._db),
             editions=json.loads(meta.get("editions", "{}")),
             compared_from=self.compared_from,
-            send_change=frozenset(self.meta.get("send_change", "").split()),
+            send_change=frozenset(meta.get("send_change", "").split()),
         )
         rows = self.query("SELECT version, file FROM versions ORDER BY version DESC LIMIT 1")
         if not rows:

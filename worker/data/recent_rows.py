@@ -7,6 +7,7 @@ from fluffle.schemas import UserError
 from fluffle.schemas.tensors import Array
 from fluffle.worker.data.splits import Mask
 
+#: A row counts as the newest only if its window has so many rows.
 _ENOUGH = 10
 
 

@@ -97,7 +97,8 @@ def own_attributes(made: object) -> dict[str, Any]:
     """Returns the attributes of an object, including those in slots."""
     state: Any = object.__getstate__(made)
     parts = state if isinstance(state, tuple) else (state,)
-    return {name: value for part in parts if part for name, value in part.items()}
+    # Each part is copied in one step, because another thread may add an attribute.
+    return {name: value for part in parts if part for name, value in dict(part).items()}
 
 
 def class_attributes(kind: type) -> dict[str, Any]:

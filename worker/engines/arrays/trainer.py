@@ -184,7 +184,7 @@ class ArrayTrainer(LocalTrainer):
             state=_kept_state(after or {}),
             own_state=self._shared.attributes.changed,
         )
-        if type(self._task).dataset is not ArrayTask.dataset:
+        if not has_own_files:
             self._check_examples(job.client, trained)
         return trained
 

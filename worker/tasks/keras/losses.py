@@ -61,7 +61,8 @@ def compile_model(
     further = given["weighted_metrics"] if given.get("metrics") is not None else None
     if over_all := [*metrics_over_all(task, model).values()]:
         kept = keras_reported_metrics(task, model)
-        over_all += ["acc"] * ("accuracy" in over_all)
+        if "accuracy" in over_all:
+            over_all.append("acc")
         metrics = [one for one in metrics if one not in over_all or one in kept]
     if is_binary(loss):
         fitting = partial(_for_binary_loss, task, model, loss)

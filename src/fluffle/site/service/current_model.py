@@ -3,8 +3,8 @@
 The folder has the files of ``model_store`` and ``version.json``. A version replaces the model
 unless it is clearly worse on the recent held-out rows. A model of another architecture or encoding
 cannot be measured, so its stored results stand in. Without a model, the version is compared with
-untrained weights. The files follow a decision within seconds. While better versions
-keep coming, they follow more rarely if writing them takes long.
+untrained weights. The files follow a decision within seconds. While better versions keep coming,
+they follow more rarely if writing them takes long.
 """
 
 import json
