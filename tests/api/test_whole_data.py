@@ -188,6 +188,7 @@ def test_after_a_split_by_time_the_latest_examples_validate(rules, monkeypatch):
 def test_the_accuracy_of_keras_leaves_out_what_the_loss_does(tmp_path, metrics):
     import keras
 
+    keras.utils.set_random_seed(1)  # with some weights, the model guesses the padding right
     rng = np.random.default_rng(0)
     x = rng.integers(1, 9, (300, 6)) * (np.arange(6) < rng.integers(1, 7, (300, 1)))
     y = (x % 3 + 1) * (x > 0)
