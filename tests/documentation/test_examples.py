@@ -42,7 +42,8 @@ RUN = {
     ("docs/results.md", "fluffle export runs/first  "): PAGES,
     ("docs/results.md", "fluffle export runs/first --format csv"): PAGES,
     ("docs/results.md", "fluffle verify"): PAGES,
-    ("docs/security.md", ""): SECURITY,  # all but those in NOT_RUN, in their order
+    ("docs/security.md", ""): SECURITY,  # in their order
+    ("docs/reference/broker.md", "rabbitmqctl clear_password"): SECURITY,
     ("docs/simulate.md", "fluffle run experiments/stragglers.toml"): PAGES,  # both
     ("docs/organiser.md", "export"): "tests/integration/test_studies_page.py",
     ("docs/troubleshooting.md", "fluffle doctor"): PAGES,
@@ -90,8 +91,8 @@ NOT_RUN = {
     ("docs/approver.md", "fluffle site approve"): "tests/site/test_review.py",
     ("docs/approver.md", "fluffle site errors"): "tests/site/test_withheld_errors.py",
     ("docs/sites.md", "fluffle audit"): "tests/integration/test_site_join.py",
-    ("docs/security.md", "fluffle site authority"): CERTIFICATE,
-    ("docs/security.md", "fluffle site sign"): CERTIFICATE,
+    ("docs/reference/broker.md", "fluffle site authority"): CERTIFICATE,
+    ("docs/reference/broker.md", "fluffle site sign"): CERTIFICATE,
     ("docs/organiser.md", "docker compose"): COMPOSE,
     ("docs/troubleshooting.md", "fluffle broker users"): "tests/broker/test_users.py",
     ("docs/protocol.md", "fluffle aggregator"): "tests/integration/test_protocol.py",

@@ -20,6 +20,7 @@ pytestmark = [pytest.mark.rabbitmq, pytest.mark.timeout(900), pytest.mark.nightl
 
 PAGE = "docs/security.md"
 SITES = "docs/organiser.md"
+BROKER = "docs/reference/broker.md"
 HOST = "broker.example.org"
 
 
@@ -32,11 +33,11 @@ def test_the_commands_set_up_a_federation_with_certificates(tmp_path: Path) -> N
     (port,) = free_tcp_ports(1)
     certificates, renewal, users, connect, without_password = (
         text.replace(f"@{HOST}", f"@localhost:{port}").replace(HOST, "localhost")
-        for text in (*blocks("sh")[:4], example(PAGE, "clear_password"))
+        for text in (*blocks("sh")[:4], example(BROKER, "clear_password"))
     )
     (put_out,) = re.findall(r"`(rabbitmqctl delete_user .*?)`", text_of(SITES))
     tls = blocks("ini")[0]
-    external = example(PAGE, "auth_mechanisms")
+    external = example(BROKER, "auth_mechanisms")
     conf = (tls + external).replace(HOST, "localhost").replace("/etc/rabbitmq", f"{tmp_path}")
     lines = dict(line.split(" = ") for line in conf.splitlines())
     del lines["listeners.tcp"]  # our node is looked at over it

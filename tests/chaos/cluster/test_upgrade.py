@@ -1,4 +1,4 @@
-"""From RabbitMQ 4.0 to 4.3 on three nodes, under a run (docs/operations.md, "Upgrade RabbitMQ").
+"""From RabbitMQ 4.0 to 4.3 on three nodes, under a run (docs/reference/broker.md).
 
 All nodes at once: 4.3 wants feature flags of every node that 4.0 does not know.
 """
