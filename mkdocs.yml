@@ -46,68 +46,74 @@ validation:
 
 nav:
   - Home: index.md
-  - Install: install.md
-  - Tutorial:
-      - tutorial/1-first-model.md
-      - tutorial/2-slow-clients.md
-      - tutorial/3-own-method.md
-      - tutorial/4-rabbitmq.md
-      - tutorial/5-sites.md
-      - tutorial/6-machines.md
-  - For researchers:
+  - The main road:
+      - Your first model: tutorial/1-first-model.md
+      - Run on RabbitMQ: rabbitmq.md
+      - Your own task: own-task.md
+      - Your own loop: join.md
+      - Results of a run: results.md
+  - Basics:
+      - Install: install.md
       - Concepts: concepts.md
-      - Simulate: simulate.md
+      - Limits: limits.md
+      - Troubleshooting: troubleshooting.md
+      - Glossary: glossary.md
+      - Measured: measured.md
+  - Your model and data:
+      - Data and partitions: data.md
+      - From Python: python.md
+      - PyTorch: pytorch.md
+      - Language models: language.md
+      - Other frameworks: frameworks.md
+      - Flower apps: flower.md
+      - Metrics: metrics.md
+  - Simulations:
+      - "Tutorial: slow clients": tutorial/2-slow-clients.md
+      - Unreliable clients: simulate.md
+      - Sweeps: sweeps.md
+      - Engines and GPUs: engines.md
       - Long simulations and clusters: clusters.md
       - Train on rented machines: hosts.md
-      - Data and partitions: data.md
+  - Methods:
+      - "Tutorial: your own method": tutorial/3-own-method.md
       - Strategies and client algorithms: strategies.md
       - Send less: sending.md
       - Clients of different size: submodels.md
       - Write a method: own-method.md
-      - Engines and GPUs: engines.md
-      - Run on RabbitMQ: rabbitmq.md
-      - Write a client: protocol.md
-      - Your own:
-          - Task: own-task.md
-          - Training loop: join.md
-          - PyTorch: pytorch.md
-          - Language models: language.md
-          - Other frameworks: frameworks.md
-          - Flower apps: flower.md
-          - Python: python.md
-          - Extensions: extending.md
-      - Results:
-          - Results of a run: results.md
-          - Metrics: metrics.md
-          - Sweeps: sweeps.md
-  - For organisers:
-      - Prepare a study: studies.md
-      - Organise a study: organiser.md
-      - Results from the sites: site-results.md
-      - The table of a paper: papers.md
-      - A study of scans: scans.md
+      - Extensions: extending.md
+  - Your own machines:
+      - "Tutorial: three machines": tutorial/6-machines.md
+      - Data that grow: own-machines.md
+      - A client in any language: protocol.md
+  - Operation:
+      - "Tutorial: crashes": tutorial/4-rabbitmq.md
+      - Long runs: operations.md
+      - Monitoring: monitoring.md
+      - Kubernetes: kubernetes.md
+      - Upgrade Fluffle: upgrading.md
+  - Hospitals and privacy:
+      - "Tutorial: a first study": tutorial/5-sites.md
+      - For organisers:
+          - Prepare a study: studies.md
+          - Organise a study: organiser.md
+          - Results from the sites: site-results.md
+          - The tables of a paper: papers.md
+          - A study of scans: scans.md
+      - For sites:
+          - Run a site: sites.md
+          - Where a study's code runs: sandbox.md
+          - Decide about a study: approver.md
+      - Security: security.md
       - Differential privacy: privacy.md
       - Secure aggregation: secure-aggregation.md
-      - Operate the centre:
-          - Operations: operations.md
-          - Monitoring: monitoring.md
-          - Kubernetes: kubernetes.md
-  - For a site's IT:
-      - Run a site: sites.md
-      - Where a study's code runs: sandbox.md
-  - For approvers:
-      - Decide about a study: approver.md
-  - Look up:
-      - Glossary: glossary.md
-      - Security: security.md
-      - Measured: measured.md
-      - Upgrade Fluffle: upgrading.md
-      - Limits: limits.md
-      - Troubleshooting: troubleshooting.md
-      - Reference: reference/index.md
+  - Reference:
+      - Overview: reference/index.md
       - Every key: reference/experiment.md
       - Every command: reference/commands.md
       - Every public name: reference/python.md
+      - The run folder: reference/run-folder.md
+      - Waits and failures: reference/failures.md
+      - The broker: reference/broker.md
   - 中文:
       - 首页: zh/index.md
       - 教程第一步: zh/tutorial/1-first-model.md

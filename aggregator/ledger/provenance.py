@@ -7,8 +7,8 @@
 
 The process that launches a run describes the data, because the aggregator does not read them.
 
-Comments, empty lines and line ends do not count as changes. ``docs/results.md`` lists the changes
-that are not noticed.
+Comments, empty lines and line ends do not count as changes. ``docs/reference/run-folder.md``
+lists the changes that are not noticed.
 """
 
 import json

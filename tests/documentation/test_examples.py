@@ -80,7 +80,7 @@ NOT_RUN = {
     ("docs/flower.md", ""): "tests/flower, where Flower is installed",
     ("docs/rabbitmq.md", "PROJECT="): COMPOSE,
     ("docs/kubernetes.md", "make images"): COMPOSE,
-    ("docs/rabbitmq.md", "fluffle broker users"): "tests/integration/test_fleet.py",
+    ("docs/operations.md", "fluffle broker users"): "tests/integration/test_fleet.py",
     ("docs/results.md", "fluffle report"): "names a run of another day; " + PAGES,
     ("docs/secure-aggregation.md", "fluffle helper"): "tests/integration/test_secure.py",
     ("docs/organiser.md", "make wheel"): "tests/packaging builds the wheel",

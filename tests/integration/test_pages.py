@@ -55,19 +55,19 @@ def sh(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Shell:
 def test_from_a_first_run_to_its_report_its_check_and_its_model(
     sh: Shell, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    # Given somebody who wants version 20, as docs/results.md, and may replay
+    # Given somebody who may replay
     monkeypatch.setenv("FLUFFLE_AGGREGATION__KEEP_UPDATES", "true")
     # When they type what the pages say
-    sh("fluffle run experiments/mnist.toml --set experiment.versions=20 --out runs/first")
+    sh("fluffle run experiments/mnist.toml --set experiment.versions=10 --out runs/first")
     sh("fluffle report runs/first")
     # Then it is all there
     assert Path("runs/first/report/report.html").is_file()
     plain, replayed, _ = example("docs/results.md", "--replay").splitlines()
-    assert "(finished): 20 versions" in sh(plain)
+    assert "(finished): 10 versions" in sh(plain)
     assert "replayed" in sh(replayed)
     sh(example("docs/results.md", "--format npz"))
     sh(example("docs/results.md", "--format csv"))
-    for name in ("model.keras", "best.keras", "metrics.csv", "metrics.jsonl"):
+    for name in ("model.keras", "best.keras", "model.npz", "metrics.csv", "metrics.jsonl"):
         assert (Path("runs/first") / name).stat().st_size > 1000
     assert Path("served/saved_model.pb").is_file()
     sh(f"{shlex.quote(sys.executable)} - <<'END'\n{example('docs/results.md', 'load_model')}END")

@@ -108,7 +108,7 @@ def test_a_second_run_is_told_of_other_columns_and_test_examples(
 def test_the_manual_applies_an_encoding_with_pandas_alone(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    page = (Path(__file__).parents[2] / "docs/data.md").read_text()
+    page = (Path(__file__).parents[2] / "docs/reference/run-folder.md").read_text()
     monkeypatch.chdir(tmp_path)
     Path("model.encoding.json").write_text(parts()[0].encoding.as_json())
     NEW.to_csv("new.csv", index=False)

@@ -149,7 +149,7 @@ def test_a_run_in_auto_bits_replays_after_a_rollback(tmp_path: Path) -> None:
 def test_the_loop_of_the_manual_reads_all_kept_updates(tmp_path: Path, monkeypatch, capsys) -> None:
     versions = simulate(tmp_path / "runs/first")
     monkeypatch.chdir(tmp_path)
-    exec(example("docs/results.md", "msgpack.Unpacker"), {})
+    exec(example("docs/reference/run-folder.md", "msgpack.Unpacker"), {})
     assert capsys.readouterr().out.count(" delta [") == 3 * (len(versions) - 1)
 
 
