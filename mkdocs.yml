@@ -114,6 +114,7 @@ nav:
       - The run folder: reference/run-folder.md
       - Waits and failures: reference/failures.md
       - The broker: reference/broker.md
+      - A study's statistics: reference/study-table.md
   - 中文:
       - 首页: zh/index.md
       - 教程第一步: zh/tutorial/1-first-model.md

@@ -17,7 +17,7 @@ from fluffle.config.python_arguments import resolve
 from fluffle.plugins import user_code
 from fluffle.results.export import export
 from fluffle.results.update_rows import update_rows
-from tests.docs import example, extension
+from tests.docs import extension
 from tests.toy import TABLES, TASK, write_toy
 
 #: What a program may rely on: docs/reference/python.md names each.
@@ -470,11 +470,39 @@ def test_settings_are_laid_over_each_other() -> None:
     assert (found.aggregation.strategy, found.quorum, found.partition.kind) == ("fedadam", 4, "iid")
 
 
+NOTEBOOK = '''
+import fluffle as fl
+import numpy as np
+
+
+class Heights(fl.ArrayTask):
+    """Every client knows some heights; together they learn the mean."""
+
+    def weights(self):
+        return {"mean": np.zeros(1)}
+
+    def client_indices(self, client):  # how many examples a client has, for the virtual clock
+        return np.arange(20)
+
+    def train(self, weights, client, rng, state):
+        mine = rng.normal(170 + int(client), 5, size=20)
+        weights["mean"] += (mine.mean() - weights["mean"]) / 2
+        return weights, len(mine), {"loss": float(mine.std())}, {}
+
+    def evaluate(self, weights):
+        return {"loss": float(abs(weights["mean"][0] - 174.5))}
+
+
+PHONES = {"preset": "phones", "stragglers": 0.0}  # train() does all epochs, or none
+run = fl.run(task=Heights, clients=10, versions=10, clock="virtual", devices=PHONES)
+'''
+
+
 @pytest.mark.usefixtures("no_warning")
-def test_the_example_of_the_page_runs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_class_of_a_notebook_runs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     space: dict[str, Any] = {"__name__": "__main__"}
-    exec(example("docs/python.md", "class Heights"), space)
+    exec(NOTEBOOK, space)
     assert space["run"].status == "finished"
     assert space["run"].loss < 3
 

@@ -85,7 +85,7 @@ def test_the_streamed_task(start: Start, tmp_path: Path) -> None:
     for name in ("client-0", "client-1", "test"):
         x = rng.normal(size=(200, 3))
         np.savetxt(tmp_path / f"{name}.csv", np.c_[x, x.sum(axis=1) > 0], "%.4f", ",")
-    (tmp_path / "signs.py").write_text(example(PAGE, "class Signs(StreamedTask)"))
+    (tmp_path / "signs.py").write_text(example("docs/data.md", "class Signs(StreamedTask)"))
     tables = '[task]\nname = "signs.py:Signs"\nclients = 2\n'
     (tmp_path / "mine.toml").write_text(SHORT.replace("0.05", "0.5") + tables)
     # When they are run
