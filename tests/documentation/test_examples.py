@@ -69,7 +69,7 @@ NOT_RUN = {
     ("docs/monitoring.md", "fluffle watch"): "tests/integration/test_watch.py, in a browser",
     ("docs/monitoring.md", "pip install"): "tests/integration/test_traces.py, with a collector",
     ("docs/monitoring.md", "ssh"): "needs another machine",
-    ("docs/operations.md", "fluffle aggregator"): "tests/chaos/processes/test_hosts.py",
+    ("docs/reference/failures.md", "fluffle aggregator"): "tests/chaos/processes/test_hosts.py",
     ("docs/operations.md", "fluffle backup"): "tests/results/test_backup.py",
     ("docs/operations.md", "fluffle export"): "tests/integration/test_initial.py",
     ("docs/operations.md", "fluffle rollback"): "tests/aggregator/ledger/test_rollback.py",
