@@ -19,6 +19,11 @@ sex = { name = "Geschlecht", codes = { 1 = "m", 2 = "f" }, missing = ["NA"] }
 CODE = (ROOT / "examples/hospitals/logistic.py").read_text() + "open('has-run', 'w').close()\n"
 
 
+def plain_table(rows):
+    """Returns a table that needs no mapping."""
+    return "heat,sex,ill\n" + "".join(f"37.5,f,{('no', 'yes')[n % 2]}\n" for n in range(rows))
+
+
 def task_with(*columns):
     return {"name": "logistic.py:Logistic", "clients": 0, "columns": [*columns]}
 

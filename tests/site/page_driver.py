@@ -40,6 +40,16 @@ class Person:
             f" && one.innerText.includes({json.dumps(label)})).click()"
         )
 
+    def chooses(self, sha256: str) -> None:
+        """Opens a version in the list of studies."""
+        self.sees(sha256[:12])
+        self.browser.evaluate(f"document.querySelector('nav [value=\"{sha256}\"]').click()")
+        wait_until(lambda: sha256 in self.reads_on_paper())
+
+    def finds_in(self, *fields: str) -> list[str]:
+        script = "return document.getElementById('{}').value"
+        return [self.browser.evaluate(script.format(field)) for field in fields]
+
     def enters(self, **fields: str) -> None:
         for name, text in fields.items():
             self.browser.evaluate(f"document.getElementById('{name}').value = {json.dumps(text)}")
@@ -61,7 +71,14 @@ def page(tasks: object) -> Iterator[SiteServer]:
     thread.join()
 
 
+@pytest.fixture(scope="module")
+def browser(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Browser]:
+    """The tests of a file share it. Each has a server with its own origin."""
+    with chromium(tmp_path_factory.mktemp("browser")) as shared:
+        yield shared
+
+
 @pytest.fixture
-def ada(page: SiteServer, tmp_path: Path) -> Iterator[Person]:
-    with chromium(tmp_path) as browser:
-        yield Person(browser)
+def ada(page: SiteServer, browser: Browser) -> Iterator[Person]:
+    yield Person(browser)
+    browser.open("about:blank")

@@ -87,6 +87,52 @@ def test_approving_again_reads_a_changed_mapping_only_from_its_own_file():
     assert choices()["mapping"] == second
 
 
+@pytest.mark.parametrize(
+    "history",
+    [
+        # For each version: the trainings that it asks for, the options, and the approved amounts
+        [(20, "", 20, 20), (50, "", 50, 50)],
+        [(20, "--trainings=5", 5, 5), (5, "", 5, 5), (20, "", 5, 5)],
+        [(20, "--trainings=5", 5, 5), (20, "--trainings=20", 20, 20), (50, "", 50, 50)],
+        [(20, "--trainings=5", 5, 5), (20, "--trainings=9", 9, 9), (50, "", 9, 9)],
+        [(20, "--trainings=5", 5, 5), (0, "", 0, 4), (20, "", 5, 5)],
+        [(20, "--trainings=0", 0, 20), (0, "", 0, 4), (30, "", 0, 30)],
+        [(20, "--evaluations=2", 20, 2), (50, "", 50, 2)],
+        [(0, "", 0, 4), (20, "", 20, 20)],
+    ],
+)
+def test_a_new_version_gets_the_sites_own_limits_and_otherwise_what_it_asks_for(history):
+    first = proposed("other")
+    studies = StudyStore(Path("site"))
+    for number, (asked, option, *expected) in enumerate(history):
+        study = first.model_copy(update={"name": "ward", "purpose": str(number)})
+        studies.keep(study, asked, evaluations=asked or 4)
+        says("site", "approve", "site", study.sha256, "--data=data", *option.split())
+        assert [*studies.decisions()[-1].amounts] == expected
+    approve(first)
+    assert studies.decisions()[-1].amounts == (None, None)
+
+
+def test_a_terminal_shows_a_mapping_and_its_change_and_can_remove_it():
+    first = column_study.proposed().sha256
+    Path("site/mapping.toml").write_text(MAPPING)
+    says("site", "approve", "site", first, "--data=export.csv")
+    Path("site/mapping.toml").write_text(SWAPPED)
+    second = column_study.proposed(purpose="Another.").sha256
+    changed = '+sex = {name = "Geschlecht", codes = {1 = "f", 2 = "m"}'
+    shown = says("site", "studies", "site", second)
+    assert all(text in shown for text in ("divide_by = 1.8", changed))
+    assert changed in says("site", "approve", "site", second, "--like", first)
+    Path("plain.csv").write_text(column_study.plain_table(5))
+    plain = "site", second, "--data=plain.csv", "--no-mapping"
+    assert "not both" in refusal("site", "approve", *plain, "--mapping=site/mapping.toml")
+    for command in ("studies", "approve"):
+        assert "Warning: No update will leave" in says("site", command, *plain)
+    # The file in the site's folder does not come back by itself
+    says("site", "approve", "site", second)
+    assert choices()["mapping"] is None
+
+
 def test_a_version_is_approved_if_no_version_was_withdrawn_since_its_approval():
     studies = proposed("a", "one"), proposed("a", "two"), proposed("b", "one")
     for history in product(product(studies, ("approved", "withdrawn")), repeat=3):

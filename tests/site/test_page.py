@@ -21,6 +21,7 @@ from tests.scans import IMAGE, MASK, PATIENT, write_site
 from tests.site.column_study import CODE, HEAT, ILL, MAPPING, SEX, proposed
 from tests.site.page_driver import Person
 from tests.site.page_driver import ada as ada
+from tests.site.page_driver import browser as browser
 from tests.site.page_driver import page as page
 from tests.site.policies import write_policy
 from tests.site.proposals import tasks as tasks
@@ -192,7 +193,7 @@ def test_the_buttons_belong_to_the_chosen_study(page, ada):
     ada.browser.open(page.link)
     ada.sees("Study other")
     # From the click on, the former study has no buttons, however long the next one takes
-    click = "document.querySelector('nav button:last-child').click()"
+    click = "document.querySelector('nav section:last-child button').click()"
     assert "Reject" not in ada.browser.evaluate(f"{click}; return document.body.innerText")
     ada.sees("Study first")
     ada.clicks("Another.")

@@ -16,24 +16,19 @@ import pytest
 from fluffle.base.errors import UserError
 from fluffle.site.audit_log import AuditLog
 from fluffle.site.page.activity_file import Activity, activity_in, publish_activity
-from fluffle.site.page.endpoints import Question, answer, page_state
+from fluffle.site.page.endpoints import page_state
 from fluffle.site.studies.named_paths import BadPath
 from fluffle.site.studies.store import StudyStore
 from tests.cli import says
 from tests.integration.processes import wait_until
 from tests.site.changed_proposals import kept
 from tests.site.column_study import CODE, EXPORT, MAPPING, proposed
+from tests.site.history import SITE, asks, took_part
 from tests.site.page_driver import ada as ada
+from tests.site.page_driver import browser as browser
 from tests.site.page_driver import page as page
 from tests.site.policies import SANDBOX, write_policy
 from tests.site.proposals import tasks as tasks
-
-SITE = Path("site")
-
-
-def asks(action, sha256, **fields):
-    question = Question(action=action, sha256=sha256, federation="fluffle", person="Ada", **fields)
-    return answer(SITE, question)
 
 
 def version(number, name="ward"):
@@ -81,28 +76,11 @@ def test_an_old_version_is_not_compared_with_a_later_one_that_was_rejected(tasks
     assert [one["compared_with"] for one in listed] == [None, old]
 
 
-def took_part(study, run, updates=2, stores=True):
-    """Writes what a site does in a run. The loss falls by 0.125 with each version."""
-    about = {"study": study, "run_id": run, "bytes": 9}
-    about["approved_at"] = StudyStore(SITE).decisions()[-1].decided_at
-    with closing(AuditLog(SITE / "audit.jsonl")) as log:
-        log.add("process", study=study, sandbox=False)
-        log.add("run", study=study, run_id=run, sandbox=False)
-        for number in range(updates):
-            content = {"metrics": {"loss": 1 - number / 8}}
-            log.add("sending", type="evaluation", **about, version=number, content=content)
-            log.add("sending", type="client-update", **about, base_version=number)
-    if stores:
-        report = {"run_id": run, "version": updates, "file": "model.npz", "metrics": {"loss": 0.25}}
-        (SITE / "models" / run).mkdir(parents=True)
-        (SITE / "models" / run / "report.json").write_text(json.dumps(report))
-
-
 def runs_in_report(study):
-    lines = shown(study)["report"]["parts"]["what was read at the site"]
+    lines = shown(study)["report"]["parts"]["versions of the study"]
     printed = says("site", "report", SITE, study)
     assert all(line in printed for line in lines)
-    return [line for line in lines if "runs" in line]
+    return [line.strip() for line in lines if "runs" in line]
 
 
 def test_the_report_names_every_run_of_a_study(tasks):
@@ -120,9 +98,7 @@ def test_the_report_names_every_run_of_a_study(tasks):
         "runs: b, c",
         "runs that the site has refused, or could not join: a",
     ]
-    assert runs_in_report(version(1)) == [
-        f"runs of the version {old[:12]}, which has its own report: b, c"
-    ]
+    assert runs_in_report(version(1)) == runs_in_report(old)
     # A new audit log hides neither the run nor its result
     says("site", "account", SITE)
     for file in SITE.glob("audit.jsonl*"):
@@ -221,7 +197,7 @@ def test_a_reload_keeps_the_view_and_the_dialog_names_only_a_mapping_that_exists
     ada.sees("Mapping: none")
     ada.clicks("Cancel")
     (SITE / "mapping.toml").write_text(MAPPING)
-    assert shown(study)["mapping"] == "mapping.toml in the site's folder"
+    assert shown(study)["usual_mapping"] == "mapping.toml in the site's folder"
     # A fresh page would show the study that waits
     asks("reject", study)
     proposed(f"{CODE}MORE = 1\n", "The second.")

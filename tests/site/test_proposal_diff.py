@@ -26,6 +26,7 @@ OTHER = {
     "packages": (("numpy",), "packages: numpy"),
 }
 NOT_COMPARED = {"name", "study", "sha256", "received_at", "decision", "is_retracted"}
+NOT_COMPARED |= {"first_received_at", "last_approval", "limits"}
 
 
 def changes(new: StoredStudy, old: StoredStudy) -> list[str]:
@@ -35,8 +36,8 @@ def changes(new: StoredStudy, old: StoredStudy) -> list[str]:
 
 def test_a_changed_end_of_a_line_and_a_new_file_are_shown() -> None:
     old = kept({"t.py": "# note\x0cimport os\n"}, "approved")
-    lines = changes(kept({"t.py": "# note\nimport os\n", "u.py": ""}), old)
-    assert lines[-4:] == [r"-# note\x0c", "+# note", " import os", "u.py: new"]
+    lines = changes(kept({"t.py": "# note\nimport os\n", "u.py": "a\rb"}), old)
+    assert lines[-6:] == [r"-# note\x0c", "+# note", " import os", "u.py: new", r"+a\r", "+b"]
 
 
 @pytest.mark.parametrize("state", ["approved", "rejected", "withdrawn", "waiting"])

@@ -23,9 +23,14 @@ CODE = (ROOT / "examples/heart/heart.py").read_text().replace("class Heart", "cl
     ("key", "variation", "expected"),
     [
         ("update", Variation(values=(CLIP, "")), "none:"),
-        ("update", Variation(values=(CLIP.replace("1.0", "0.5"), CLIP)), f"update = {CLIP}"),
-        ("privacy.noise_multiplier", Variation(between=(0.5, 2.0)), "multiplier = 0.5\n"),
-        ("privacy.clip_norm", Variation(values=("1.0", "3.0", "2.0")), "clip_norm = 3.0\n"),
+        ("update", Variation(values=(CLIP.replace("1.0", "0.5"), CLIP)), "length of at most 1.0"),
+        ("privacy.noise_multiplier", Variation(between=(0.5, 2.0)), "noise of 0.5 times"),
+        ("privacy.clip_norm", Variation(values=("1.0", "3.0", "2.0")), "length of 3.0,"),
+        ("update", Variation(values=('[{kind = "cast"}]',)), "No step protects"),
+        ("update", Variation(values=('[{kind = "own.py:Step"}]',)), "Only its code says"),
+        ("update", Variation(values=("[1]",)), "cannot read the steps"),
+        ("dp_sgd.epsilon", Variation(between=(1.0, 3.0)), "epsilon of at most 3 "),
+        ("secure_aggregation.min_clients", Variation(values=("3", "5")), "at least 3 sites"),
         ("aggregation.strategy", Variation(values=("", '"scaffold"')), "control variate"),
     ],
 )

@@ -49,7 +49,7 @@ def test_the_page_has_every_stored_run_even_after_a_withdrawal(site: str) -> Non
     runs = [folder.name for folder in Path(site).glob("models/*")]
     assert runs
     shown = []
-    for one in page_state(Path(site))["studies"]:
+    for one in (one for study in page_state(Path(site))["studies"] for one in study["versions"]):
         if one["approved_versions"]:
             assert fluffle("site", "withdraw", site, one["sha256"])[0] == 0
         shown.append(page_state(Path(site), one["sha256"], one["federation"])["study"])

@@ -58,7 +58,7 @@ def value_text(value: Any) -> str:
         return repr(value)
     if isinstance(value, Mapping):
         given = {k: v for k, v in value.items() if v is not None}
-        return "{" + ", ".join(f"{_key(k)} = {value_text(v)}" for k, v in given.items()) + "}"
+        return "{" + ", ".join(f"{key_text(k)} = {value_text(v)}" for k, v in given.items()) + "}"
     if isinstance(value, list | tuple):
         return f"[{', '.join(map(value_text, value))}]"
     raise TypeError(f"TOML cannot store a value of type {type(value).__name__}")
@@ -69,17 +69,17 @@ def _tables(name: str, table: Mapping[str, Any]) -> Iterator[list[str]]:
     lines = [f"[{name}]"] if name else []
     for key, value in table.items():
         if value is not None and key not in nested:
-            lines.append(f"{_key(key)} = {value_text(value)}")
+            lines.append(f"{key_text(key)} = {value_text(value)}")
     if lines:
         yield lines
     for key, value in nested.items():
-        below = f"{name}.{_key(key)}" if name else _key(key)
+        below = f"{name}.{key_text(key)}" if name else key_text(key)
         if isinstance(value, Mapping):
             yield from _tables(below, value)
             continue
         for one in value:
             given = {k: v for k, v in one.items() if v is not None}
-            yield [f"[[{below}]]", *(f"{_key(k)} = {value_text(v)}" for k, v in given.items())]
+            yield [f"[[{below}]]", *(f"{key_text(k)} = {value_text(v)}" for k, v in given.items())]
 
 
 def _is_array_of_tables(value: Any) -> bool:
@@ -87,5 +87,6 @@ def _is_array_of_tables(value: Any) -> bool:
     return given and all(isinstance(one, Mapping) for one in value)
 
 
-def _key(name: str) -> str:
+def key_text(name: str) -> str:
+    """Returns a key, in quotes if it needs them."""
     return name if _BARE.fullmatch(name) else value_text(name)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import shlex
 import signal
 import sys
-import time
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -33,6 +32,8 @@ _MAPPING = "The site's own names, codes and units. Default: mapping.toml in the 
 MappingFile = Annotated[Path | None, typer.Option(metavar="FILE", help=_MAPPING)]
 _LIKE = "Use the data and the mapping of this study's approval, unless you name others."
 Like = Annotated[str, typer.Option(metavar="HASH", help=_LIKE)]
+_NO_MAPPING = "Use no mapping, even if an earlier approval or the site's folder has one."
+NoMapping = Annotated[bool, typer.Option("--no-mapping", help=_NO_MAPPING)]
 
 
 def page(
@@ -79,6 +80,7 @@ def studies(
     data: Path | None = None,
     mapping: MappingFile = None,
     like: Like = "",
+    no_mapping: NoMapping = False,
 ) -> None:
     """List the studies that the organiser has proposed. With a hash, show all that an approval
     covers, and what the organiser may still change. No code is executed.
@@ -92,7 +94,8 @@ def studies(
 
     if html is not None and (json or not study):
         raise UserError("--html writes one study. Give its hash, and leave out --json.")
-    if (data or mapping or like) and (json or html or not (study and (data or like))):
+    checks = data or mapping or like or no_mapping
+    if checks and (json or html or not (study and (data or like))):
         raise UserError("To check a table, give a hash and --data, without --json and --html.")
     found = _chosen(folder, study, federation)
     if json:
@@ -102,7 +105,7 @@ def studies(
         write_file(html, found[0].review().page())
         typer.echo(f"{html}: open it in a browser, and print it")
     elif data or like:
-        _print_fit(found[0], Inputs(data, mapping, like, _show_progress))
+        _print_fit(found[0], Inputs(data, mapping, like, _show_progress, no_mapping))
     elif study:
         typer.echo("\n".join(found[0].review().lines()))
     elif not found:
@@ -121,6 +124,7 @@ def approve(
     mapping: MappingFile = None,
     by: Person = "",
     like: Like = "",
+    no_mapping: NoMapping = False,
 ) -> None:
     """Allow exactly this study's code and settings to run on these data. A running site needs no
     restart. Read the study first: without the sandbox, its code can do all that the site's user
@@ -129,14 +133,15 @@ def approve(
     data: The file or folder that the study's task reads as self.data_dir; with declared
         columns, the table's file or the folder of scans.
         For a site in a container: its path here or in the container.
-    trainings: How many updates may leave from now on. Default: as many as the proposal asks for.
+    trainings: How many updates may leave from now on. Default: the limit that the site has set for
+        any version of the study, or else as many as the proposal asks for.
         With 0, the site only validates, on all its examples.
-    evaluations: How many results of measurements may leave. Default: as many as the proposal asks
-        for; with another positive number of trainings, as many as these.
+    evaluations: How many results of measurements may leave. Default: the site's limit, or else as
+        many as the proposal asks for; with another positive number of trainings, as many as these.
     """
     from fluffle.site.studies.approval import Inputs
 
-    inputs = Inputs(data, mapping, like, _show_progress)
+    inputs = Inputs(data, mapping, like, _show_progress, no_mapping)
     lines = _find(folder, study, federation).approve(inputs, trainings, evaluations, by)
     typer.echo("\n".join(lines))
 
@@ -162,10 +167,12 @@ def report(
     study: Annotated[str, typer.Argument(metavar="[HASH]", help=_HASH)] = "",
     federation: Federation = "",
 ) -> None:
-    """Show what has left the site for each study, who has approved it, and whether the audit log is
-    intact. If it is not, the exit code is 2.
+    """Show what has left the site for each study in all its versions, who has approved them, and
+    whether the audit log is intact. If it is not, the exit code is 2.
     """
-    found = _chosen(folder, study, federation)
+    from fluffle.site.studies.approval import by_study
+
+    found = [versions[-1] for versions in by_study(_chosen(folder, study, federation))]
     pages = ["\n".join(one.report().lines()) for one in found]
     typer.echo("\n\n\n".join(pages) or "No study was proposed. See fluffle audit export.")
     for one in found:
@@ -248,16 +255,17 @@ def _chosen(folder: Path, digits: str, federation: str) -> list[SiteStudy]:
 
 
 def _print_list(found: list[SiteStudy]) -> None:
+    from fluffle.site.studies.approval import by_study
     from fluffle.worker.tasks.task_hash_check import SHORT
 
     width = max(len(one.kept.study.name) for one in found)
-    for one in found:
+    for one in (one for versions in by_study(found) for one in versions):
         kept = one.kept
-        day = time.strftime("%Y-%m-%d", time.localtime(kept.received_at))
         about = f"{kept.study.name:{width}}  {printable(kept.study.purpose, 60)}"
         about += "  (only validates)" if kept.only_validates else ""
+        about += "  (has run)" if one.has_run else ""
         where = f"  (federation {one.federation})" if len(one.site.federations) > 1 else ""
-        typer.echo(f"{kept.sha256[:SHORT]}  {one.state:9}  {day}  {about}{where}")
+        typer.echo(f"{kept.sha256[:SHORT]}  {one.state:9}  {kept.date}  {about}{where}")
 
 
 def _show_progress(done: int, total: int) -> None:
@@ -270,9 +278,10 @@ def _show_progress(done: int, total: int) -> None:
 
 
 def _print_fit(found: SiteStudy, inputs: Inputs) -> None:
+    from fluffle.site.studies.approval import WARNING
     from fluffle.site.studies.review import escape_unprintable
 
-    fit = found.fit(inputs)
+    fit, shortage = found.check(inputs)
     for fault in (fault for one in fit.columns for fault in one.faults):
         typer.echo(escape_unprintable(fault))
     width = max(len(one.column.name) for one in fit.columns)
@@ -283,6 +292,8 @@ def _print_fit(found: SiteStudy, inputs: Inputs) -> None:
             )
         )
     typer.echo("\n".join(map(escape_unprintable, [*fit.notes, fit.verdict])))
+    if shortage:
+        typer.echo(WARNING + shortage)
     if fit.misfits:
         raise typer.Exit(2)
 
@@ -309,7 +320,7 @@ def _as_json(found: SiteStudy) -> dict[str, object]:
         "packages": kept.packages,
         **(kept.decision.model_dump(include=amounts) if kept.decision else dict.fromkeys(amounts)),
         **study,
-        "asked_evaluations": kept.default_evaluations,
+        "asked_evaluations": kept.asked_amounts.evaluations,
         "role": role_of(kept, found.site.name),
         "may_vary": [*varied_lines(kept)],
         "protection": [*protection_lines(kept.study)],

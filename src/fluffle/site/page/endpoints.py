@@ -4,6 +4,7 @@ import os
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import asdict
+from itertools import chain, pairwise
 from pathlib import Path
 from typing import Any, Literal
 
@@ -18,17 +19,23 @@ from fluffle.site.setup.earlier import path_in
 from fluffle.site.setup.folder import SITE, SiteFolder
 from fluffle.site.studies import review as parts
 from fluffle.site.studies.approval import (
+    APPROVED_MAPPING,
     BEFORE_RELEASE,
     OFFER,
+    WARNING,
     Inputs,
     SiteStudy,
+    by_study,
     find_study,
     studies_of,
 )
+from fluffle.site.studies.mapping_text import mapping_lines
 from fluffle.site.studies.named_paths import BadPath
-from fluffle.site.studies.proposal_diff import CHANGED_FILES, CHANGES
+from fluffle.site.studies.proposal_diff import CHANGED_FILES, CHANGES, changed_parts
 from fluffle.site.studies.review import column_cells, escape_unprintable
+from fluffle.site.studies.scope_text import limits_note
 from fluffle.site.studies.site_state import SiteState
+from fluffle.site.studies.store import Decision
 from fluffle.site.studies.withheld_errors import WithheldErrors
 from fluffle.worker.files.study_columns.mapping_file import MAPPING
 
@@ -60,6 +67,7 @@ class Question(BaseModel, extra="forbid"):
     evaluations: int | None = Field(None, ge=0, le=MAX_USES)
     #: As in ``Inputs``.
     like: str = ""
+    without_mapping: bool = False
     #: For an approval: the time of the last decision that the page has shown; 0 if there was none.
     decided_at: float | None = None
     #: The id of the error to release.
@@ -71,15 +79,16 @@ class Question(BaseModel, extra="forbid"):
 def page_state(folder: Path, sha256: str = "", federation: str = "") -> dict[str, Any]:
     """Returns all that the page shows: the site, its studies, and the details of the chosen one.
 
-    The studies that wait come first. Without a hash, the first study is chosen.
+    The newest study comes first. Without a hash, the newest version that waits is chosen.
     """
     state = SiteState(SiteFolder.read(folder))
     site = state.site
-    studies = sorted(
-        studies_of(state), key=lambda one: (not one.kept.is_retracted, one.kept.state == "waiting")
-    )[::-1]
-    by_key = {(one.kept.sha256, one.federation): one for one in studies}
-    chosen = by_key.get((sha256, federation)) if sha256 else next(iter(studies), None)
+    studies = by_study(studies_of(state))[::-1]
+    studies.sort(key=lambda versions: all(one.kept.is_retracted for one in versions))
+    versions = [one for of_study in studies for one in reversed(of_study)]
+    by_key = {(one.kept.sha256, one.federation): one for one in versions}
+    usual = [one for one in versions if one.state == "waiting"] or [*map(_leading, studies)]
+    chosen = by_key.get((sha256, federation)) if sha256 else next(iter(usual), None)
     return {
         "name": site.name,
         "folder": escape_unprintable(str(folder.resolve())),
@@ -87,7 +96,7 @@ def page_state(folder: Path, sha256: str = "", federation: str = "") -> dict[str
         "federations": [
             {"name": name, **activity_in(site.records(name))._asdict()} for name in site.federations
         ],
-        "studies": [*map(_entry, studies)],
+        "studies": [*map(_study_entry, studies)],
         "study": chosen and _entry(chosen) | _details_or_cause(chosen),
     }
 
@@ -99,6 +108,21 @@ def _warning(state: SiteState) -> str:
         return f"Nothing leaves until the site's files are repaired: {describe(error)}"
 
 
+def _leading(versions: list[SiteStudy]) -> SiteStudy:
+    """Returns the version that stands for its study: if possible, the newest approved one."""
+    newest_first = versions[::-1]
+    approved = (one for one in newest_first if one.kept.approval)
+    not_retracted = (one for one in newest_first if not one.kept.is_retracted)
+    return next(chain(approved, not_retracted, newest_first))
+
+
+def _study_entry(versions: list[SiteStudy]) -> dict[str, Any]:
+    """Returns a study for the list, with its newest version first."""
+    changes = [[], *(changed_parts(old.kept, new.kept) for old, new in pairwise(versions))]
+    listed = [_entry(one) | {"changes": new} for one, new in zip(versions, changes, strict=True)]
+    return _entry(_leading(versions)) | {"versions": listed[::-1]}
+
+
 def _entry(study: SiteStudy) -> dict[str, Any]:
     kept = study.kept
     return {
@@ -106,6 +130,8 @@ def _entry(study: SiteStudy) -> dict[str, Any]:
         "federation": study.federation,
         "name": kept.study.name,
         "state": study.state,
+        "date": kept.date,
+        "has_run": study.has_run,
         "decided_at": _decided_at(study),
         "approved_versions": [one.sha256 for one in study.approved_versions],
         "only_validates": kept.only_validates,
@@ -145,7 +171,8 @@ def answer(folder: Path, question: Question) -> dict[str, Any]:
     else:
         decide = study.reject if question.action == "reject" else study.withdraw
         lines = decide(question.reason, question.person)
-    return {"lines": lines, "decided_at": _decided_at(find())}
+    warns = any(line.startswith(WARNING) for line in lines)
+    return {"lines": lines, "warns": warns, "decided_at": _decided_at(find())}
 
 
 def _decided_at(study: SiteStudy) -> float:
@@ -186,13 +213,13 @@ def _inputs(folder: Path, question: Question) -> Iterator[Inputs]:
         raise BadPath("data", "Enter the place of the data on the site's machine.")
     data, mapping = (_path(folder, typed) for typed in (question.data, question.mapping))
     try:
-        yield Inputs(data, mapping, question.like, note)
+        yield Inputs(data, mapping, question.like, note, question.without_mapping)
     finally:
         _checks.pop(question.sha256, None)
 
 
 def _checked(study: SiteStudy, inputs: Inputs) -> dict[str, Any]:
-    fit = study.fit(inputs)
+    fit, shortage = study.check(inputs)
     slices = []
     if has_files(study.kept.study.columns):
         from fluffle.worker.files.scans.previews import slices_of
@@ -201,7 +228,8 @@ def _checked(study: SiteStudy, inputs: Inputs) -> dict[str, Any]:
             {"caption": escape_unprintable(text), "source": png} for text, png in slices_of(fit)
         ]
     return {
-        "lines": [*map(escape_unprintable, [fit.verdict, *fit.notes])],
+        "lines": [*map(escape_unprintable, filter(None, [shortage, fit.verdict, *fit.notes]))],
+        "tone": "bad" if fit.misfits else "warn" if shortage else "good",
         "columns": [
             {"fits": one.fits, "text": escape_unprintable(one.text)} for one in fit.columns
         ],
@@ -210,15 +238,18 @@ def _checked(study: SiteStudy, inputs: Inputs) -> dict[str, Any]:
     }
 
 
-def _last_approval(study: SiteStudy) -> dict[str, str] | None:
-    """Returns what the form starts from."""
-    if (last := study.last_approval) is None:
-        return None
-    copy = f"a copy of {last.mapping_file}" if last.mapping_file else "a copy of its file"
-    mapping = f"as last approved: {copy if last.mapping else 'none'}"
-    changed = study.changed_mapping(last)
-    note = f"{changed} differs from the approved mapping. To use it, enter it as the mapping."
-    return {"data": last.data, "mapping": mapping, "note": note if changed else ""}
+def _earlier_approval(study: SiteStudy, approval: Decision) -> dict[str, Any]:
+    """Returns the data and the mapping that the form can use again."""
+    copy = f"a copy of {approval.mapping_file or 'its file'}" if approval.mapping else "none"
+    change = study.changed_mapping(approval)
+    return {
+        "like": approval.study,
+        "data": approval.data,
+        "mapping": escape_unprintable(f"as last approved: {copy}"),
+        "mapping_lines": mapping_lines(approval.mapping),
+        "change": change
+        and {"file": str(change.file.absolute()), "heading": change.heading, "lines": change.lines},
+    }
 
 
 def _usual_data(site: SiteFolder) -> str:
@@ -234,12 +265,11 @@ def _details(study: SiteStudy) -> dict[str, Any]:
     review = study.review()
     review.parts.pop(parts.COLUMNS, None)  # the page has a table for them
     review.facts.pop("errors", None)  # and a tab for these
-    offer = None
-    if approval := study.offer:
-        offer = {"like": approval.study, "data": approval.data, "text": review.parts.pop(OFFER)[0]}
-    last = _last_approval(study)
+    review.parts.pop(APPROVED_MAPPING, None)  # and the form shows these
+    offered = review.parts.pop(OFFER, [""])[0]
+    last = kept.last_approval
+    earlier = last or study.offer
     has_mapping = os.path.exists(study.site.folder / MAPPING)
-    trainings, evaluations = study.amounts()
     isolation = review.parts[parts.ISOLATION][0]
     if review.warning:  # the page begins with it
         del review.parts[parts.ISOLATION]
@@ -248,16 +278,16 @@ def _details(study: SiteStudy) -> dict[str, Any]:
         "isolation": f"{isolation} {study.sandbox_note}".rstrip(),
         "packages_note": study.packages_note,
         "budget_note": study.budget_note,
-        "last": last,
-        "mapping": f"{MAPPING} in the site's folder" if has_mapping else "none",
-        "offer": None if last else offer,
+        "limits_note": limits_note(kept),
+        "earlier": earlier and _earlier_approval(study, earlier),
+        "offer": "" if last else offered,
+        "usual_mapping": f"{MAPPING} in the site's folder" if has_mapping else "",
         "has_files": has_files(kept.study.columns),
         "progress": _checks.get(kept.sha256, ""),
         "review": asdict(review),
         "columns": [[*map(escape_unprintable, column_cells(one))] for one in kept.study.columns],
-        "data": last["data"] if last else _usual_data(study.site),
-        "trainings": trainings,
-        "evaluations": evaluations,
+        "data": last.data if last else _usual_data(study.site),
+        **kept.amounts()._asdict(),
         "report": asdict(study.report()),
         "is_intact": not study.disclosures.damage,
         "results": results_of(study),

@@ -92,10 +92,16 @@ async function request(path, secret, body) {
 const keyOf = ({ sha256, federation }) => ({ sha256, federation });
 const about = (study, action) => ({ action, ...keyOf(study) });
 const isSame = (one, other) => one?.sha256 === other?.sha256 && one?.federation === other?.federation;
+// The approval whose data and mapping hold unless the form names others. That of another version is only an offer.
+const reused = () => (!shown.offer || $("like").checked ? shown.earlier : null);
+// The change of the mapping's file that an approval would now leave out.
+const unusedChange = () => (paths().mapping || paths().without_mapping ? null : reused()?.change);
+const versions = () => site.studies.flatMap((study) => study.versions);
 const paths = () => ({
   data: $("data").value.trim(),
   mapping: $("mapping").value.trim(),
-  like: shown.last ? shown.sha256 : $("like").checked ? shown.offer.like : "",
+  like: reused()?.like ?? "",
+  without_mapping: $("no-mapping").checked,
 });
 const counted = (count, noun) => `${count} ${noun}${count === 1 ? "" : "s"}`;
 
@@ -106,14 +112,21 @@ function facts(byName, bad = "") {
   return element("dl", "", Object.entries(byName).map(pair));
 }
 
+function changedLines(lines) {
+  return element("ul", "code", lines.map((line) => element("li", { "+": "good", "-": "bad" }[line[0]] ?? "", line)));
+}
+
 function part([heading, lines]) {
-  const isCode = heading.startsWith("changes in the files");
   const item = (line) => {
-    if (isCode) return element("li", { "+": "good", "-": "bad" }[line[0]] ?? "", line);
     if (line.startsWith("  ")) return element("li", "below", line.slice(2));
     return element("li", heading.startsWith("changes") && /^\w+ PROTECTION/.test(line) ? "weaker" : "", line);
   };
-  return [element("h3", "", heading), element("ul", isCode ? "code" : "", lines.map(item))];
+  const list = heading.startsWith("changes in the files") ? changedLines(lines) : element("ul", "", lines.map(item));
+  return [element("h3", "", heading), list];
+}
+
+function mappingChange(change) {
+  return change ? [element("p", "", change.heading), changedLines(change.lines)] : [];
 }
 
 function file([heading, lines]) {
@@ -157,7 +170,7 @@ function failure(error) {
 function draw() {
   drawSite();
   // The site deletes old retracted studies.
-  const isGone = chosen && !site.studies.some((one) => isSame(one, chosen));
+  const isGone = chosen && !versions().some((one) => isSame(one, chosen));
   $("trouble").textContent = isGone ? `The site no longer has the study ${chosen.name}. Choose another.` : "";
   if (!site.study || !isSame(site.study, chosen)) show(null, "");
   else if (site.study.cause) drawUnreadable(site.study);
@@ -177,7 +190,7 @@ function drawSite() {
   const isConnected = site.federations.every((one) => one.is_connected);
   $("connection").textContent = isConnected ? "connected" : "not connected";
   $("connection").className = `badge ${isConnected ? "good" : "bad"}`;
-  const waiting = site.studies.filter((study) => study.state === "waiting").length;
+  const waiting = versions().filter((one) => one.state === "waiting").length;
   $("waiting").textContent = waiting ? `${waiting} waiting for your decision` : "";
   const where = (name) => (site.federations.length > 1 ? ` (federation ${name})` : "");
   fill("about", site.federations.map((one) => element("p", "", `The site ${one.text}${where(one.name)}.`)));
@@ -186,27 +199,43 @@ function drawSite() {
 }
 
 function entry(study, where) {
-  const button = element(
-    "button", "",
-    element("span", `badge ${TONES[study.state]}`, study.state),
-    element("b", "", study.name),
+  const head = choosing(
+    study, "head",
+    element("b", "", study.name + where),
     element("p", "", study.purpose),
     element("p", "calm", study.only_validates ? "The site only validates." : ""),
-    element("p", "bad", study.error_count ? counted(study.error_count, "error") : ""),
-    element("p", "none", study.sha256.slice(0, 12) + where),
   );
-  button.setAttribute("aria-current", isSame(study, chosen));
-  button.value = study.sha256; // so that fill() keeps no button of another study
+  return element("section", "card", head, study.versions.map((one) => versionButton(one, study.purpose)));
+}
+
+function versionButton(version, purpose) {
+  const button = choosing(
+    version, "",
+    element("span", `badge ${TONES[version.state]}`, version.state),
+    element("p", "", version.date),
+    element("p", "none", version.sha256.slice(0, 12)),
+    element("p", "none", version.changes.length ? `Changed: ${version.changes.join(", ")}` : ""),
+    element("p", "", version.purpose === purpose ? "" : version.purpose),
+    element("p", "calm", version.has_run ? "✓ This version has run." : ""),
+    element("p", "bad", version.error_count ? counted(version.error_count, "error") : ""),
+  );
+  button.setAttribute("aria-current", isSame(version, chosen));
+  return button;
+}
+
+function choosing(version, className, ...children) {
+  const button = element("button", className, ...children);
+  button.value = version.sha256; // so that fill() keeps no button of another study
   button.onclick = () => {
-    if (!isSame(study, chosen)) reloadedTab = null;
-    chosen = study;
+    if (!isSame(version, chosen)) reloadedTab = null;
+    chosen = version;
     draw();
     refresh();
   };
   return button;
 }
 
-function drawTerms({ name, state, review, first, errors, packages_note }) {
+function drawTerms({ name, date, state, review, first, errors, packages_note }) {
   const parts = (isFirst) => Object.entries(review.parts).filter(([heading]) => first.includes(heading) === isFirst);
   const warnings = [
     review.facts["audit log"] && `The audit log is ${review.facts["audit log"]}`,
@@ -216,7 +245,7 @@ function drawTerms({ name, state, review, first, errors, packages_note }) {
   const standing = { waiting: "It waits for your decision.", retracted: "The organiser has retracted this proposal." };
   fill(
     "purpose",
-    element("h2", "", `Study ${name}`),
+    element("h2", "", `Study ${name} `, element("span", "", `in the version of ${date}`)),
     element("p", TONES[state], standing[state] ?? `It was ${review.facts.state}.`),
     warnings.filter(Boolean).map((text) => element("p", "notice bad", text)),
     parts(true).map(part),
@@ -226,8 +255,8 @@ function drawTerms({ name, state, review, first, errors, packages_note }) {
 }
 
 function drawResults(study) {
-  const version = ({ sha256, state, tables, folded }) => [
-    sha256 === study.sha256 ? "" : element("h2", "", `From the ${state} version ${sha256.slice(0, 12)} of this study`),
+  const version = ({ sha256, state, date, tables, folded }) => [
+    sha256 === study.sha256 ? "" : element("h2", "", `From the ${state} version ${sha256.slice(0, 12)} of ${date}`),
     tables.map(result),
     folded.length ? element("details", "card", element("summary", "", "Each run, with its model"), element("div", "tab", folded.map(result))) : "",
   ];
@@ -238,14 +267,16 @@ function drawResults(study) {
 }
 
 // Paper leaves the page behind, so it must say what it is about.
-function drawLetterhead({ name, report }) {
-  const { study, hash, site: where, state } = report.facts;
-  fill("letterhead", element("h2", "", `The study ${name} at ${site.name}`), facts({ study, hash, site: where, state }));
+function drawLetterhead({ name, sha256, date, state, report }) {
+  const { site: where, "as of": now } = report.facts;
+  const about = { version: `of ${date}`, hash: sha256, site: where, state: `${state}, as of ${now}` };
+  fill("letterhead", element("h2", "", `The study ${name} at ${site.name}`), facts(about));
 }
 
 // A later decision, such as one in a terminal, outdates the answer to this tab's.
 function drawDone() {
   $("done").textContent = done && isSame(done, shown) && done.decided_at === shown.decided_at ? done.lines.join("\n") : "";
+  $("done").className = `notice ${done?.warns ? "warn" : "good"}`;
 }
 
 function drawBadPaths(lines) {
@@ -257,10 +288,17 @@ function drawBadPaths(lines) {
 
 function drawOffer() {
   $("offer").hidden = !shown.offer;
-  $("offered").textContent = shown.offer?.text ?? "";
-  const usual = $("like").checked ? "as in the earlier approval" : shown.mapping;
-  $("mapping").placeholder = shown.last?.mapping ?? usual;
-  $("changed").textContent = shown.last?.note ?? "";
+  $("offered").textContent = shown.offer;
+  const earlier = reused();
+  const hasMapping = earlier ? earlier.mapping_lines.length : shown.usual_mapping;
+  $("removal").hidden = !(shown.columns.length && hasMapping);
+  if ($("removal").hidden) $("no-mapping").checked = false;
+  $("mapping").disabled = $("no-mapping").checked;
+  $("mapping").placeholder = (!$("no-mapping").checked && (earlier?.mapping ?? shown.usual_mapping)) || "none";
+  $("approved-mapping").hidden = !shown.earlier?.mapping_lines.length;
+  fill("mapping-lines", shown.earlier?.mapping_lines.join("\n") ?? "");
+  $("changed").hidden = !unusedChange();
+  fill("change", mappingChange(unusedChange()));
 }
 
 function show(study, pane) {
@@ -284,7 +322,7 @@ function drawUnreadable(study) {
 
 function drawStudy(study) {
   const isOther = !isSame(study, filledFrom);
-  if (isOther || study.offer?.like !== shown?.offer?.like) $("like").checked = false;
+  if (isOther || study.earlier?.like !== shown?.earlier?.like) $("like").checked = false;
   show(study, "study");
   const { review, report, errors } = study;
   drawTerms(study);
@@ -309,19 +347,26 @@ function fillForm() {
   filledFrom = shown;
   $("data").value = shown.data;
   $("mapping").value = "";
+  $("like").checked = $("no-mapping").checked = false;
   for (const one of document.querySelectorAll(".of-table")) one.hidden = !shown.columns.length;
   $("check").textContent = shown.has_files ? "Check the scans" : "Check the table";
   $("layout").hidden = !shown.has_files;
+  drawForm();
+}
+
+// A check of other inputs says nothing about these.
+function drawForm() {
+  drawOffer();
   drawFit();
 }
 
-function drawFit({ lines = [], columns = [], faults = [], slices = [], bad_paths } = {}) {
+function drawFit({ lines = [], tone = "bad", columns = [], faults = [], slices = [], bad_paths } = {}) {
   drawBadPaths({ data: "", mapping: "", ...bad_paths });
   $("unusable").hidden = !faults.length;
   $("faults").textContent = faults.join("\n");
   fill("slices", slices.map(slice));
   $("verdict").textContent = lines.join("\n");
-  $("verdict").className = `notice ${columns.length && columns.every((one) => one.fits) ? "good" : "bad"}`;
+  $("verdict").className = `notice ${tone}`;
   const mark = (one) => (one ? element("span", one.fits ? "good" : "bad", one.fits ? "✓ " : "✗ ", one.text) : "");
   const rows = shown.columns.map((cells, place) => [...cells, mark(columns[place])]);
   fill("columns", table([["column", "meaning", "the study needs", shown.has_files ? "your data" : "your table"], ...rows]));
@@ -372,13 +417,16 @@ function askToConfirm(action) {
   const lines = [approves ? `${consequence} ${shown.isolation}` : consequence, "", `Hash: ${question.sha256}`];
   if (approves) lines.push(`Data: ${question.data}`);
   if (approves && shown.columns.length) lines.push(`Mapping: ${mapping}`);
-  if (approves && !question.mapping && shown.last?.note) lines.push(shown.last.note);
   if (!approves && shown.approved_versions.some((one) => one !== shown.sha256)) {
     lines.push(`${ofApproved} ${shown.approved_versions.map((one) => one.slice(0, 12)).join(", ")}`);
   }
   if (approves && shown.budget_note) lines.push(shown.budget_note);
   const fields = approves ? ["trainings", "evaluations"] : ["reason"];
   openDialog(question, verb, `the study ${shown.name}`, lines.join("\n"), fields);
+  if (!approves) return;
+  $("limits").textContent = shown.limits_note;
+  const unused = element("p", "", "This approval does not use the file. To use it, cancel and choose it in the form.");
+  if (unusedChange()) fill("unused-change", mappingChange(unusedChange()), unused);
 }
 
 function askToRelease(error) {
@@ -393,7 +441,8 @@ function openDialog(question, verb, what, consequence, fields, quoted = "") {
   $("released").hidden = !quoted;
   $("confirm").textContent = verb;
   $("decision").reset();
-  $("refusal").textContent = "";
+  $("refusal").textContent = $("limits").textContent = "";
+  fill("unused-change");
   for (const id of ["trainings", "evaluations"]) $(id).value = shown[id] ?? "";
   for (const id of ["trainings", "evaluations", "reason"]) $(id).parentElement.hidden = !fields.includes(id);
   $("decision").onsubmit = (event) => decide(event, question);
@@ -446,12 +495,18 @@ async function keepFresh() {
 for (const button of $("tabs").children) button.onclick = () => openTab(button.value);
 for (const button of document.querySelectorAll(".decides")) button.onclick = () => askToConfirm(button.value);
 $("data-form").onsubmit = checkTable;
-$("data-form").oninput = () => drawFit();
+$("data-form").oninput = drawForm;
 $("data-form").onchange = checkPaths;
 $("like").onchange = () => {
-  $("data").value = $("like").checked ? shown.offer.data : shown.data;
+  $("data").value = $("like").checked ? shown.earlier.data : shown.data;
   $("mapping").value = "";
   drawOffer();
+};
+$("no-mapping").onchange = () => ($("mapping").value = "");
+$("use-file").onclick = () => {
+  $("mapping").value = unusedChange().file;
+  drawForm();
+  checkPaths();
 };
 $("cancel").onclick = () => $("dialog").close();
 for (const button of document.querySelectorAll(".print")) button.onclick = () => print();

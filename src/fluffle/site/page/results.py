@@ -36,6 +36,7 @@ def results_of(study: SiteStudy) -> list[dict[str, Any]]:
                 {
                     "sha256": kept.sha256,
                     "state": kept.shown_state,
+                    "date": kept.date,
                     "tables": [*map(as_json_object, shown)],
                     "folded": [*map(as_json_object, stored if is_series else [])],
                 }
@@ -47,7 +48,7 @@ class _VersionResults:
     """Reads the stored models' reports, and the results in the audit log."""
 
     def __init__(self, study: SiteStudy, kept: StoredStudy) -> None:
-        self._logged = study.disclosures.studies[kept.sha256]
+        self._logged = study.disclosures.of_version(kept.sha256)
         self._runs = self._logged.runs.joined
         # The audit log has a run's settings, but not all that its organiser has promised.
         unlogged = (VALIDATORS, "privacy.", "secure_aggregation.")

@@ -3,17 +3,11 @@
 All functions raise UserError. None runs a study's code.
 """
 
-from __future__ import annotations
-
-import time
-from collections import Counter
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import cached_property
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple
-
-import numpy as np
+from typing import NamedTuple
 
 from fluffle.base.errors import UserError, printable
 from fluffle.plugins.code_files import hashes_of
@@ -22,9 +16,11 @@ from fluffle.site.policy.description import describe_isolation
 from fluffle.site.policy.rules import SitePolicy
 from fluffle.site.setup.container import Container
 from fluffle.site.setup.folder import POLICY, SiteFolder
-from fluffle.site.studies.approved_plan import terms_of_one_run
 from fluffle.site.studies.approved_usage import Use
-from fluffle.site.studies.disclosure_report import DisclosureReport, disclosure_report
+from fluffle.site.studies.data_check import DataCheck, check_data
+from fluffle.site.studies.disclosure_report import DisclosureReport
+from fluffle.site.studies.disclosure_sheet import disclosure_sheet
+from fluffle.site.studies.mapping_text import MappingChange, mapping_change, mapping_lines
 from fluffle.site.studies.named_paths import checked
 from fluffle.site.studies.privacy_text import covered_trainings
 from fluffle.site.studies.proposal_diff import compared_versions, with_changes
@@ -36,19 +32,19 @@ from fluffle.site.studies.review import (
     packages_note,
     review,
 )
+from fluffle.site.studies.scope_text import limits_note
 from fluffle.site.studies.site_state import FederationRecords, SiteState
-from fluffle.site.studies.store import Decision, StoredStudy, StudyStore
+from fluffle.site.studies.store import NO_MAPPING, Decision, StoredStudy, StudyStore, minute_of
 from fluffle.site.studies.withheld_errors import WithheldErrors
-from fluffle.worker.data.reading_context import reading_context
 from fluffle.worker.files.study_columns.mapping_file import MAPPING, read_mapping
-from fluffle.worker.files.study_data import Progress, match_study_data
+from fluffle.worker.files.study_data import Progress
 from fluffle.worker.tasks.task_hash_check import SHORT
 
-if TYPE_CHECKING:
-    from fluffle.worker.files.study_columns.column_matching import TableMatch
-
 OFFER = "data of the earlier approval"
+APPROVED_MAPPING = "mapping of the last approval"
 USED_UP = "used up"
+#: How a line begins that the person must not overlook, although the decision is stored.
+WARNING = "Warning: "
 BEFORE_RELEASE = (
     "The text of an error can quote patients' data. No noise and no privacy budget protects it, "
     "so read all of it before you release it."
@@ -64,6 +60,8 @@ class Inputs(NamedTuple):
     like: str = ""
     #: Tells the person how far the check of files is.
     progress: Progress | None = None
+    #: Whether the data need no mapping, although an approval or the site's folder has one.
+    without_mapping: bool = False
 
 
 class _Mapping(NamedTuple):
@@ -74,6 +72,8 @@ class _Mapping(NamedTuple):
     file: str | None
     #: Tells the person where it comes from.
     origin: str
+    #: For an earlier approval's copy: what its file has instead.
+    change: MappingChange | None = None
 
 
 class ShownError(NamedTuple):
@@ -125,8 +125,9 @@ class SiteStudy:
 
     @cached_property
     def versions(self) -> list[StoredStudy]:
-        """All studies of this name. The one that was last proposed or decided comes last."""
-        return [one for one in self.records.studies if one.study.name == self.kept.study.name]
+        """All studies of this name, the oldest first."""
+        name = self.kept.study.name
+        return sorted((one for one in self.records.studies if one.study.name == name), key=_arrival)
 
     @property
     def other_versions(self) -> list[StoredStudy]:
@@ -139,22 +140,21 @@ class SiteStudy:
         return [one for one in self.versions if one.approval]
 
     @property
+    def has_run(self) -> bool:
+        """Whether the site has taken part in a run of this version."""
+        with suppress(UserError, OSError):  # as in ``state``
+            return bool(self.disclosures.of_version(self.kept.sha256).runs.joined)
+        return False
+
+    @property
     def compared(self) -> list[StoredStudy]:
         """The versions whose differences from this one a person is shown."""
         return compared_versions(self.kept, self.other_versions, self.records.decisions)
 
     @property
-    def last_approval(self) -> Decision | None:
-        """The study's newest approval, even if it is withdrawn. The next one starts from it."""
-        return self._last_approval_of([self.kept])
-
-    @property
     def offer(self) -> Decision | None:
         """The approval of an earlier version, whose data and mapping a person may use again."""
-        return self._last_approval_of(self.compared)
-
-    def _last_approval_of(self, studies: list[StoredStudy]) -> Decision | None:
-        hashes = {one.sha256 for one in studies}
+        hashes = {one.sha256 for one in self.compared}
         approvals = (one for one in reversed(self.records.decisions) if one.state == "approved")
         return next((one for one in approvals if one.study in hashes), None)
 
@@ -169,7 +169,7 @@ class SiteStudy:
     @property
     def sandbox_note(self) -> str:
         """What a person must know if a new approval would no longer require the sandbox."""
-        was_required = self.last_approval and self.last_approval.sandbox
+        was_required = self.kept.last_approval and self.kept.last_approval.sandbox
         is_lost = was_required and not self._policy.code.sandbox
         return "The last approval required the sandbox. The new one does not." if is_lost else ""
 
@@ -213,6 +213,9 @@ class SiteStudy:
                 ),
                 f"To use them again, approve with --like {approval.study[:SHORT]}.",
             ]
+        last = self.kept.last_approval or self.offer
+        if last and (lines := [*mapping_lines(last.mapping), *self._changed_lines(last)]):
+            shown.parts[APPROVED_MAPPING] = lines
         shown = replace(shown, warning=self.site_state.sandbox_warning)
         return with_changes(shown, self.kept, self.compared)
 
@@ -222,12 +225,11 @@ class SiteStudy:
         released_by = {one.failure.id: one.by for one in failures.releases()}
         shown = []
         for one in failures.of(self.kept.sha256):
-            day = time.strftime("%Y-%m-%d %H:%M", time.localtime(one.at))
             often = f" ({one.count:,} times in all)" if one.count > 1 else ""
-            title = f"{day}: the {one.during} failed in run {one.run_id}{often}"
+            title = f"{minute_of(one.at)}: the {one.during} failed in run {one.run_id}{often}"
             state = "This text is not released."
             if by := released_by.get(one.id):
-                has_left = one.id in self.disclosures.studies[one.study].released
+                has_left = one.id in self.disclosures.studies[self.kept.study.name].released
                 why = "yet" if failures.may_leave(one.study) else "while the study is withdrawn"
                 state = f"Released by {by}, {'and sent' if has_left else f'but not sent {why}'}."
             shown.append(
@@ -246,12 +248,10 @@ class SiteStudy:
         ]
 
     def report(self) -> Review:
-        """Returns what has left the site for this study."""
+        """Returns what has left the site for all versions of this study."""
         where = f"{self.site.name}, in the federation {self.federation}"
-        others, decisions = self.other_versions, self.records.decisions
-        return disclosure_report(
-            self.kept, others, where, decisions, self._policy, self.disclosures
-        )
+        decisions = self.records.decisions
+        return disclosure_sheet(self.versions, where, decisions, self._policy, self.disclosures)
 
     def check_paths(self, inputs: Inputs) -> None:
         """Look at the paths that are named, but read no data."""
@@ -260,23 +260,10 @@ class SiteStudy:
         if inputs.mapping_file:
             self._mapping(inputs)
 
-    def fit(self, inputs: Inputs) -> TableMatch:
-        """Returns how a table fits the study's columns."""
-        return self._fit(self._place(inputs), self._mapping(inputs).table, inputs.progress)
-
-    def amounts(
-        self, trainings: int | None = None, evaluations: int | None = None
-    ) -> tuple[int | None, int | None]:
-        """Returns both amounts. One that is not given is as last approved, or else as asked."""
-        kept, last = self.kept, self.last_approval
-        if trainings is None:
-            trainings = last.trainings if last else kept.asked
-        if evaluations is None and last:
-            evaluations = last.evaluations
-        if evaluations is None:
-            as_asked = trainings in (0, kept.asked)
-            evaluations = (kept.default_evaluations or trainings) if as_asked else trainings
-        return trainings, evaluations
+    def check(self, inputs: Inputs) -> DataCheck:
+        """Returns how data fit the study."""
+        place, trains = self._place(inputs), not self.kept.only_validates
+        return self._check(place, self._mapping(inputs).table, trains, inputs.progress)
 
     def approve(
         self,
@@ -290,39 +277,39 @@ class SiteStudy:
         self.stored.check_open(kept)
         place = self._place(inputs)
         self._check_policy()
+        amounts = kept.amounts(trainings, evaluations)
         mapping = _Mapping(None, None, "")
         notes = []
         if kept.study.columns or inputs.mapping_file:
             mapping = self._mapping(inputs)
-            notes = self._check_fit(place, mapping, inputs.progress)
+            notes = self._check_fit(place, mapping, amounts.trainings != 0, inputs.progress)
+        if trainings is None and amounts == kept.amounts() and (note := limits_note(kept)):
+            notes.append(note)
         if note := self.sandbox_note:
             notes.append(note)
-        trainings, evaluations = self.amounts(trainings, evaluations)
-        validates = trainings == 0 or kept.study.lets_validate(self.site.name)
+        validates = amounts.trainings == 0 or kept.study.lets_validate(self.site.name)
         self.stored.decide(
             kept,
             "approved",
             data=place,
             mapping=mapping.table,
-            mapping_file=mapping.file if mapping.table else None,
-            trainings=trainings,
-            evaluations=evaluations,
+            mapping_file=mapping.file,
+            trainings=amounts.trainings,
+            evaluations=amounts.evaluations,
             person=person,
             sandbox=self._policy.code.sandbox,
             validates=validates,
         )
         if validates:
             notes.append("A model that the site has not trained is measured on all its examples.")
-        if trainings != 0 and self.budget_note:
+        if amounts.trainings != 0 and self.budget_note:
             notes.append(self.budget_note)
         notes.append(describe_isolation(self._policy.code.sandbox))
         if note := self.packages_note:
             notes.append(note)
-        amounts = ["any number of" if most is None else most for most in (trainings, evaluations)]
         where = f"{place} in the container" if self._container else place
-        amount = f"{amounts[0]} trainings and {amounts[1]} evaluations"
         return [
-            f"approved the {kept}, on the data {where}, for {amount}",
+            f"approved the {kept}, on the data {where}, for {amounts}",
             *map(escape_unprintable, notes),
         ]
 
@@ -349,15 +336,13 @@ class SiteStudy:
             *elsewhere,
         ]
 
-    def changed_mapping(self, approval: Decision) -> Path | None:
-        """Returns the file of an approval's mapping, if it now differs from the approval's copy."""
-        file = self.site.folder / (approval.mapping_file or MAPPING)
-        if not (self.kept.study.columns and file.exists()):
-            return None
-        with suppress(UserError):
-            if read_mapping(self.site.folder, file) == approval.mapping:
-                return None
-        return file
+    def changed_mapping(self, approval: Decision) -> MappingChange | None:
+        """Returns how the file of an approval's mapping now differs from the approval's copy."""
+        return mapping_change(self.site.folder, approval) if self.kept.study.columns else None
+
+    def _changed_lines(self, approval: Decision) -> list[str]:
+        change = self.changed_mapping(approval)
+        return [change.heading, *change.lines] if change else []
 
     def here(self, place: str) -> Path:
         """Returns this process's path for a path of the running site."""
@@ -366,28 +351,33 @@ class SiteStudy:
 
     def _approval_of(self, digits: str) -> Decision:
         other = find_study(self.site_state, digits, self.federation)
-        if other.last_approval is None:
+        if other.kept.last_approval is None:
             raise UserError(
                 f"The {other.kept} is {other.kept.shown_state}, so it has no data. Name the data."
             )
-        return other.last_approval
+        return other.kept.last_approval
 
     def _mapping(self, inputs: Inputs) -> _Mapping:
-        last = self._approval_of(inputs.like) if inputs.like else self.last_approval
+        if inputs.without_mapping:
+            if inputs.mapping_file:
+                raise UserError("Name a mapping, or choose to use none, but not both.")
+            return _Mapping(None, NO_MAPPING, "There is no mapping.")
+        last = self._approval_of(inputs.like) if inputs.like else self.kept.last_approval
         if inputs.mapping_file or last is None:
             return self._mapping_in(inputs.mapping_file)
-        if not inputs.like and (file := self.changed_mapping(last)):
+        change = self.changed_mapping(last)
+        if change and not inputs.like:
             if last.mapping and not last.mapping_file:  # the file may be that of another study
                 raise UserError(
-                    f"{file} differs from the approved mapping. To use this file, name it with "
-                    f"--mapping. To keep the approved one, give --like {last.study[:SHORT]}."
+                    f"{change.file} differs from the approved mapping. To use this file, name it "
+                    f"with --mapping. To keep the approved one, give --like {last.study[:SHORT]}."
                 )
-            new = self._mapping_in(file)
+            new = self._mapping_in(change.file)
             return new._replace(origin=f"{new.origin} It has changed since the last approval.")
         origin = f"The mapping is that of the approval of {last.study[:SHORT]}."
         if last.mapping is None:
             origin = f"The approval of {last.study[:SHORT]} has no mapping."
-        return _Mapping(last.mapping, last.mapping_file, origin)
+        return _Mapping(last.mapping, last.mapping_file, origin, change)
 
     def _mapping_in(self, named: Path | None) -> _Mapping:
         folder = self.site.folder
@@ -399,11 +389,11 @@ class SiteStudy:
         is_inside = place.is_relative_to(folder.resolve())
         stored = str(place.relative_to(folder.resolve()) if is_inside else file.absolute())
         origin = "There is no mapping." if table is None else f"The mapping is the file {file}."
-        return _Mapping(table, stored, origin)
+        return _Mapping(table, stored if table else None, origin)
 
     def _place(self, inputs: Inputs) -> str:
         """Returns the path under which the running site finds the data."""
-        last = self._approval_of(inputs.like) if inputs.like else self.last_approval
+        last = self._approval_of(inputs.like) if inputs.like else self.kept.last_approval
         data = inputs.data or (Path(last.data) if last else None)
         if data is None:
             offer = ""
@@ -420,34 +410,36 @@ class SiteStudy:
                 raise UserError(f"there is no data at {data}")
         return str(data.absolute())
 
-    def _fit(
-        self, place: str, mapping: TableMapping | None, progress: Progress | None
-    ) -> TableMatch:
-        columns = self.kept.study.columns
-        if not columns:
+    def _check(
+        self, place: str, mapping: TableMapping | None, trains: bool, progress: Progress | None
+    ) -> DataCheck:
+        if not self.kept.study.columns:
             raise UserError(
                 f"The {self.kept} declares no columns, so a table cannot be checked or mapped. Its "
                 "code reads the data as they are."
             )
         data = self.here(place)
-        with checked("data", data):
-            fit = match_study_data(data, columns, mapping, progress)
-        if fit.misfits or "dp_sgd.epsilon" not in terms_of_one_run(self.kept.study):
-            return fit
-        with reading_context(by_patient=True):
-            of_runs = match_study_data(data, columns, mapping)
-        return of_runs if of_runs.misfits else _compared(fit, of_runs)
+        return check_data(self.kept.study, data, mapping, self._policy, trains, progress)
 
-    def _check_fit(self, place: str, mapping: _Mapping, progress: Progress | None) -> list[str]:
-        fit = self._fit(place, mapping.table, progress)
+    def _check_fit(
+        self, place: str, mapping: _Mapping, trains: bool, progress: Progress | None
+    ) -> list[str]:
+        fit, shortage = self._check(place, mapping.table, trains, progress)
         try:
             fit.check()
         except UserError as error:
             which = "To use one" if mapping.table is None else "For another one"
             raise UserError(f"{error} {mapping.origin} {which}, name its file.") from None
-        copied = f"{mapping.origin} The approval has a copy, so after a change, approve again."
-        faults = [f"{one.column.name}: {one.text}" for one in fit.columns if one.faults]
-        return [fit.verdict, *faults, *fit.notes, *([copied] if mapping.table else [])]
+        notes = [fit.verdict, *([WARNING + shortage] if shortage else [])]
+        notes += [f"{one.column.name}: {one.text}" for one in fit.columns if one.faults]
+        notes += fit.notes
+        if mapping.table:
+            copied = "The approval has a copy, so after a change, approve again."
+            notes.append(f"{mapping.origin} {copied}")
+        if change := mapping.change:
+            remedy = "To use the file, approve again, and name it as the mapping."
+            notes += [WARNING + change.heading, *change.lines, remedy]
+        return notes
 
     def _check_policy(self) -> None:
         study = self.kept.study
@@ -461,33 +453,9 @@ class SiteStudy:
             raise UserError(obstacle)
 
 
-def _compared(whole: TableMatch, by_patient: TableMatch) -> TableMatch:
-    """Returns how a run with ``[dp_sgd]`` reads the data, with a note on the rows that it loses.
-
-    Raises: UserError if it loses too many, or reads other numbers.
-    """
-    from fluffle.worker.files.study_columns.column_matching import MAX_LEFT_OUT
-
-    for one, other in zip(whole.columns, by_patient.columns, strict=True):
-        if one.column.range is None:
-            continue
-        first, second = (Counter(np.asarray(fit.values).astype(str)) for fit in (one, other))
-        if first - second and second - first:
-            raise UserError(
-                f"{whole.file}: only other patients show what a cell such as 1.234 or 1,234 means "
-                f'in {one.column.name}, and [dp_sgd] forbids this. Write decimal = "." or decimal '
-                '= "," into the mapping.'
-            )
-    usable = len(whole.kept)
-    if (lost := usable - len(by_patient.kept)) <= 0:
-        return by_patient
-    note = f"a run with [dp_sgd] leaves out {lost:,} of the {usable:,} rows that otherwise fit"
-    if lost > MAX_LEFT_OUT * usable:
-        cause = next(iter(by_patient.doubts), "They cannot be read without the other rows")
-        raise UserError(
-            f"{whole.file}: {note}. {printable(cause, 600)}. Correct these rows, or the mapping."
-        )
-    return replace(by_patient, notes=[note, *by_patient.notes])
+def _arrival(kept: StoredStudy) -> tuple[float, str]:
+    """Neither a decision nor a repeated proposal changes this order."""
+    return kept.first_received_at, kept.sha256
 
 
 def studies_of(state: SiteState, federation: str = "") -> list[SiteStudy]:
@@ -496,6 +464,14 @@ def studies_of(state: SiteState, federation: str = "") -> list[SiteStudy]:
         raise UserError(f"--federation: choose one of {', '.join(state.federations)}")
     chosen = [one for one in state.federations.values() if federation in ("", one.name)]
     return [SiteStudy(state, records, kept) for records in chosen for kept in records.studies]
+
+
+def by_study(found: list[SiteStudy]) -> list[list[SiteStudy]]:
+    """Returns the versions of each study. The newest version and its study come last."""
+    studies: dict[tuple[str, str], list[SiteStudy]] = {}
+    for one in sorted(found, key=lambda one: _arrival(one.kept)):
+        studies.setdefault((one.federation, one.kept.study.name), []).append(one)
+    return sorted(studies.values(), key=lambda versions: _arrival(versions[-1].kept))
 
 
 def find_study(state: SiteState, digits: str, federation: str) -> SiteStudy:

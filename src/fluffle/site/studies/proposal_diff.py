@@ -23,7 +23,10 @@ CHANGED_FILES = "changes in the files since the"
 #: Fields of ``Study`` and ``StoredStudy`` that have their own comparison below, or are no part of a
 #: proposal. All other fields are compared as plain values, so a new one cannot be forgotten.
 _OWN_COMPARISON = {"study", "files", "settings", "promises", "varies", "asked", "asked_evaluations"}
-_NOT_PROPOSED = {"sha256", "received_at", "decision", "is_retracted"}
+_NOT_PROPOSED = {
+    *("sha256", "received_at", "first_received_at", "is_retracted"),
+    *("decision", "last_approval", "limits"),
+}
 
 
 def compared_versions(
@@ -35,7 +38,7 @@ def compared_versions(
     before. The other is the one last approved, so that no change can hide in a rejected version.
     While it is approved, it comes first.
 
-    others: the study's other versions. decisions: all, the oldest first.
+    others: the study's other versions. decisions: all. Both begin with the oldest.
     """
     if kept.approval or kept.is_retracted:
         return []
@@ -45,11 +48,11 @@ def compared_versions(
     # A version about which the site has decided does not follow the later ones.
     before = takewhile(lambda one: one.study != kept.sha256, read)
     earlier = [one for one in before if one.study in by_hash]
-    seen = [by_hash[one.study] for one in earlier] or sorted(
-        (one for one in others if one.received_at < kept.received_at and not one.decision),
-        key=lambda one: one.received_at,
-    )
-    if approved := [one for one in others if one.approval]:
+    seen = [by_hash[one.study] for one in earlier] or [
+        one for one in others if one.first_received_at < kept.first_received_at and not one.decision
+    ]
+    holding = {one.sha256 for one in others if one.approval}
+    if approved := [by_hash[one.study] for one in read if one.study in holding]:
         found = [approved[-1], *seen[-1:]]
     else:
         withdrawn = [by_hash[one.study] for one in earlier if one.state == "approved"]
@@ -94,6 +97,20 @@ def differences(old: StoredStudy, new: StoredStudy, site: str) -> list[str]:
     return [*map(escape_unprintable, lines)]
 
 
+def changed_parts(old: StoredStudy, new: StoredStudy) -> list[str]:
+    """Returns in a word each where two versions differ, so that a list can tell them apart."""
+    parts = {
+        "purpose": {"purpose"},
+        "code": {"task", "files"},
+        "settings": {"settings", "promises", "varies"},
+    }
+    return [
+        name
+        for name, keys in parts.items()
+        if old.study.model_dump(include=keys) != new.study.model_dump(include=keys)
+    ]
+
+
 def _line(name: str, before: object, now: object) -> str:
     def text(value: object) -> str:
         if isinstance(value, tuple):
@@ -109,15 +126,14 @@ def _values(kept: StoredStudy, site: str) -> dict[str, object]:
 
 
 def _changed_amounts(old: StoredStudy, new: StoredStudy) -> Iterator[str]:
-    offered = old.asked, old.default_evaluations
-    allowed = (old.approval.trainings, old.approval.evaluations) if old.approval else offered
-    for use, amounts in {
-        "trainings": (new.asked, offered[0], allowed[0]),
-        "evaluations": (new.default_evaluations, offered[1], allowed[1]),
-    }.items():
-        now, asked, given = ("no limit" if most is None else f"{most:,}" for most in amounts)
-        if len({*amounts}) > 1:
-            yield _line(use, given if given == asked else f"{asked} asked, {given} approved", now)
+    allowed = old.last_approval.amounts if old.last_approval else old.asked_amounts
+    amounts = new.asked_amounts, new.amounts(), old.asked_amounts, allowed
+    for use, *numbers in zip(allowed._fields, *amounts, strict=True):
+        asked, limit, was_asked, given = ("no limit" if n is None else f"{n:,}" for n in numbers)
+        if len({*numbers}) > 1:
+            before = given if given == was_asked else f"{was_asked} asked, {given} approved"
+            now = asked if limit == asked else f"{asked} asked, but the site's limit stays {limit}"
+            yield _line(use, before, now)
 
 
 def _columns(study: Study) -> Columns:
@@ -174,12 +190,12 @@ def _changed_columns(old: Study, new: Study) -> Iterator[str]:
 
 def _changes(old: Mapping[str, str], new: Mapping[str, str]) -> Iterator[str]:
     for name in sorted(old.keys() | new.keys()):
+        # With their ends, because another end can turn a comment into code.
+        before, after = (files.get(name, "").splitlines(keepends=True) for files in (old, new))
         if name not in old or name not in new:
             yield f"{name}: {'new' if name in new else 'removed'}"
-            continue
-        # With their ends, because another end can turn a comment into code.
-        before, after = (files[name].splitlines(keepends=True) for files in (old, new))
-        if before != after and max(len(before), len(after)) > _MAX_LINES:
+            yield from (*(f"-{line}" for line in before), *(f"+{line}" for line in after))
+        elif before != after and max(len(before), len(after)) > _MAX_LINES:
             yield f"{name}: changed, and too long to compare"
         else:
             yield from unified_diff(before, after, name, name, n=1, lineterm="")

@@ -5,7 +5,6 @@ be printed is shown as an escape.
 """
 
 import re
-import time
 from collections.abc import Iterator
 from dataclasses import dataclass
 from html import escape
@@ -16,7 +15,6 @@ from fluffle.plugins.code_files import hashes_of
 from fluffle.schemas.study.proposals import COLUMNS_KEY, Study
 from fluffle.schemas.tables.columns import DeclaredColumn, has_files
 from fluffle.schemas.tables.training import TrainingTable
-from fluffle.schemas.wire.protection import is_protection
 from fluffle.site.policy.description import describe_isolation, disclosure_lines
 from fluffle.site.policy.rules import SitePolicy
 from fluffle.site.setup.container import INSIDE
@@ -24,7 +22,7 @@ from fluffle.site.setup.file_writing import render_template
 from fluffle.site.studies.approved_usage import Usage
 from fluffle.site.studies.protection_text import may_send_variates, protection_lines
 from fluffle.site.studies.scope_text import ROLES, amount_lines, role_of, varied_lines
-from fluffle.site.studies.store import StoredStudy
+from fluffle.site.studies.store import StoredStudy, minute_of
 from fluffle.worker.files.reading_summary import format_count, format_names
 from fluffle.worker.tasks.task_hash_check import SHORT
 
@@ -104,8 +102,7 @@ def review(
     facts = {"study": study.name, "hash": kept.sha256, "site": site, "federation": federation}
     facts["state"] = kept.shown_state
     if decision is not None:
-        day = time.strftime("%Y-%m-%d %H:%M", time.localtime(decision.decided_at))
-        facts["state"] += f" by {decision.by}, {day}"
+        facts["state"] += f" by {decision.by}, {minute_of(decision.decided_at)}"
     facts["data"] = (decision and decision.data) or "none; an approval names them"
     facts["task"] = study.task
     trains = not kept.only_validates
@@ -201,7 +198,7 @@ def _settings(study: Study) -> Iterator[str]:
     terms = study.fixed_terms
     for key, text in terms.items():
         is_idle = (key, text) == ("task.clients", "0")  # it only says that nothing is simulated
-        if not (is_protection(key) or key == COLUMNS_KEY or is_idle):
+        if not (key == COLUMNS_KEY or is_idle):
             yield f"{key} = {text}"
     named = {".".join(key.split(".")[:2]) for key in (*terms, *study.varies)}
     for name, value in TrainingTable().model_dump(exclude_none=True).items():

@@ -32,7 +32,7 @@ _WORDS = {"update": "steps before an update leaves", VALIDATORS: "sites that val
 
 
 def role_of(kept: StoredStudy, site: str) -> Role:
-    """Returns what the site has approved, or else what it is asked for."""
+    """Returns what the site has approved, or else what its next approval allows."""
     if kept.only_validates:
         return "only validates"
     return "trains and validates" if kept.study.lets_validate(site) else "trains"
@@ -77,6 +77,16 @@ def _folds(kept: StoredStudy, count: str) -> str:
     )
 
 
+def limits_note(kept: StoredStudy) -> str:
+    """Says that the next approval differs from what the organiser asks for; "" if it does not."""
+    if kept.asked is None or kept.amounts() == kept.asked_amounts:
+        return ""
+    return (
+        f"The organiser asks for {kept.asked_amounts}, but what the site has set in an earlier "
+        "approval stays until a person changes it."
+    )
+
+
 def amount_lines(kept: StoredStudy, usage: Usage, policy: SitePolicy) -> Iterator[str]:
     """Yields how many results may leave."""
     if approval := kept.approval:
@@ -87,11 +97,11 @@ def amount_lines(kept: StoredStudy, usage: Usage, policy: SitePolicy) -> Iterato
         for use, most in limits.items():
             limit = "no limit" if most is None else f"at most {most:,}"
             yield f"{use}: {limit}; {usage.of(approval, use):,} used"
-    elif kept.asked is None:
+    elif kept.amounts().trainings is None:
         yield "no limit, unless the approval sets one with --trainings"
     else:
-        asked = f"{kept.asked:,} trainings and {kept.default_evaluations:,} evaluations"
-        yield f"{asked}, unless the approval sets others"
+        yield f"{kept.amounts()}, unless the approval sets others"
+        yield from filter(None, [limits_note(kept)])
     yield "The amounts count over all runs together. An assessment counts as one evaluation."
     if kept.only_validates:
         return

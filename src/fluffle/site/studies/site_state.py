@@ -38,7 +38,8 @@ class FederationRecords:
     @cached_property
     def disclosures(self) -> DisclosureReport:
         """What the audit log says."""
-        return DisclosureReport(self.store.records / AUDIT, OtherFederations(self._site, self.name))
+        others = OtherFederations(self._site, self.name)
+        return DisclosureReport(self.store.records / AUDIT, others, self.store.name_of)
 
 
 class SiteState:

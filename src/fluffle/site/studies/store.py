@@ -13,7 +13,7 @@
                       └──> rejected ──┘
 
 Studies of one name are *versions* of each other. An approval or a rejection is about one version.
-A withdrawal ends the approvals of all of them.
+A withdrawal ends the approvals of all of them, and the site's own limits hold for all of them.
 
 The running site stores proposals, and commands add decisions. So a decision needs no restart.
 
@@ -27,7 +27,7 @@ import os
 import shutil
 import time
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from functools import cache
 from pathlib import Path
 
@@ -47,6 +47,7 @@ from fluffle.schemas.study.proposals import (
     Study,
     StudyStatus,
 )
+from fluffle.site.studies.amounts import Amounts, own_limits
 from fluffle.worker.tasks.task_hash_check import SHORT
 
 _log = logging.getLogger(__name__)
@@ -60,6 +61,8 @@ _PACKAGES = "packages"
 _RETRACTED = "retracted"
 #: How many retracted studies stay. This limits the disk space that an organiser can fill.
 MAX_RETRACTED = 20
+#: As ``Decision.mapping_file``: the person has chosen to use none, whatever files there are.
+NO_MAPPING = ""
 #: The states from which a decision can lead to each state.
 _MAY_FOLLOW: dict[State, tuple[State, ...]] = {
     "approved": ("waiting", "approved", "rejected", "withdrawn"),
@@ -89,6 +92,11 @@ class Decision(StudyStatus):
     #: For an approval: True if all examples may measure a model that the site has not trained.
     validates: bool | None = None
 
+    @property
+    def amounts(self) -> Amounts:
+        """What an approval allows."""
+        return Amounts(self.trainings, self.evaluations)
+
 
 _DECISIONS = TypeAdapter(list[Decision])
 
@@ -99,6 +107,7 @@ class StoredStudy:
 
     sha256: str
     study: Study
+    #: When its newest proposal has arrived.
     received_at: float
     decision: Decision | None
     #: For how many trainings the organiser has asked; None if the proposal does not say it.
@@ -111,6 +120,12 @@ class StoredStudy:
     asked_evaluations: int | None = None
     #: Whether the organiser has taken the proposal back before any decision.
     is_retracted: bool = False
+    #: When its first proposal has arrived. This dates and orders the versions.
+    first_received_at: float = 0.0
+    #: The newest approval of this version, even if it is withdrawn.
+    last_approval: Decision | None = None
+    #: The amounts that the site's people have set, and from which the next approval starts.
+    limits: Amounts = field(default_factory=Amounts)
 
     @property
     def state(self) -> State:
@@ -129,15 +144,24 @@ class StoredStudy:
 
     @property
     def only_validates(self) -> bool:
-        """Whether the approval, or without one the proposal, is for no training at all."""
+        """Whether the approval, or without one the next, is for no training at all."""
         if approval := self.approval:
             return approval.trainings == 0 and bool(approval.validates)
-        return self.asked == 0
+        return self.amounts().trainings == 0
 
     @property
-    def default_evaluations(self) -> int | None:
-        """How many evaluations an approval of the asked amounts allows. None: any number."""
-        return self.asked_evaluations or self.asked
+    def asked_amounts(self) -> Amounts:
+        """What an approval of the asked amounts allows."""
+        return Amounts(self.asked, self.asked_evaluations or self.asked)
+
+    def amounts(self, trainings: int | None = None, evaluations: int | None = None) -> Amounts:
+        """Returns what the next approval allows if a person names these amounts."""
+        return Amounts(trainings, evaluations).otherwise(self.limits).completed(self.asked_amounts)
+
+    @property
+    def date(self) -> str:
+        """When this version has arrived, for a person."""
+        return minute_of(self.first_received_at)
 
     def __str__(self) -> str:
         return f"study {self.study.name} ({self.sha256[:SHORT]})"
@@ -188,7 +212,9 @@ class StudyStore:
 
     def all(self) -> list[StoredStudy]:
         """Returns all studies. The study that was last proposed or decided comes last."""
-        decisions = {decision.study: decision for decision in self.decisions()}
+        history = self.decisions()
+        decisions = {decision.study: decision for decision in history}
+        first_decided_at = {one.study: one.decided_at for one in reversed(history)}
         kept = []
         for file in self._folder.glob(f"*/{_STUDY}"):
             sha256 = file.parent.name
@@ -200,9 +226,14 @@ class StudyStore:
                 decision = decisions.get(sha256)
                 evaluations = _number_in(file.with_name(_EVALUATIONS))
                 is_retracted = decision is None and file.with_name(_RETRACTED).exists()
-                proposed = asked, seed, packages, evaluations, is_retracted
+                # Only the first proposal writes these files. A copy of the folder may be younger.
+                once = [file.with_name(name) for name in (_ASKED, _SEED)]
+                times = [one.stat().st_mtime for one in once if one.exists()]
+                first_at = min(received_at, first_decided_at.get(sha256, received_at), *times)
+                proposed = asked, seed, packages, evaluations, is_retracted, first_at
                 kept.append(StoredStudy(sha256, study, received_at, decision, *proposed))
-        return sorted(kept, key=_last_change)
+        approvals = [one for one in history if one.state == "approved"]
+        return sorted((_with_limits(one, kept, approvals) for one in kept), key=_last_change)
 
     def versions(self, name: str) -> list[StoredStudy]:
         """Returns the studies of this name, in the order of ``all``."""
@@ -219,7 +250,7 @@ class StudyStore:
 
     def _for_all_versions(self, decisions: list[Decision]) -> list[Decision]:
         """Returns the decisions, with a copy of each withdrawal for the other approved versions."""
-        name_of = cache(self._name_of)
+        name_of = cache(self.name_of)
         approved: dict[str, None] = {}
         complete: dict[tuple[str, float], Decision] = {}
         for decision in decisions:
@@ -233,8 +264,10 @@ class StudyStore:
                 approved[decision.study] = None
         return [*complete.values()]
 
-    def _name_of(self, sha256: str) -> str:
-        """Ignores the hash, so that a change of a withdrawn study's file revives no other."""
+    def name_of(self, sha256: str) -> str:
+        """Returns a study's name, or "". It does not check the hash, so that a change of a
+        version's file neither revives a withdrawn study nor hides what has left.
+        """
         with suppress(OSError, ValueError, LookupError, TypeError):
             return str(json.loads((self._folder / sha256 / _STUDY).read_bytes())["name"])
         return ""
@@ -323,6 +356,28 @@ class StudyStore:
 def signature(person: str) -> str:
     """Returns the name that a person has given, with the user on this machine."""
     return f"{printable(person, 100)} (user {_user()})" if person else _user()
+
+
+def minute_of(at: float) -> str:
+    """Returns the day and the minute, in local time."""
+    return time.strftime("%Y-%m-%d %H:%M", time.localtime(at))
+
+
+def _with_limits(
+    kept: StoredStudy, studies: list[StoredStudy], approvals: list[Decision]
+) -> StoredStudy:
+    """Returns a version with what it takes from the approvals of all versions of its study."""
+    asked = {one.sha256: one.asked_amounts for one in studies if one.study.name == kept.study.name}
+    of_study = [one for one in approvals if one.study in asked]
+    limits = own_limits((asked[one.study], one.amounts) for one in of_study)
+    last = next((one for one in reversed(of_study) if one.study == kept.sha256), None)
+    if last and (kept.approval or last is of_study[-1]):
+        limits = last.amounts
+    elif last:
+        limits = limits.otherwise(last.amounts)
+    elif kept.asked == 0:  # a limit is no reason to train
+        limits = Amounts(None, limits.evaluations)
+    return replace(kept, last_approval=last, limits=limits)
 
 
 def _last_change(kept: StoredStudy) -> float:
