@@ -76,12 +76,12 @@ def test_through_a_tunnel_a_person_approves_and_withdraws_and_keeps_the_results(
         assert "does not answer" not in ada.reads()
 
 
-def test_a_withdrawal_while_the_broker_is_away_stops_the_update_that_waits(
+def test_a_withdrawal_without_the_broker_stops_the_update_that_waits(
     wards: Federation, browser: Browser
 ) -> None:
-    def updates(what: str) -> int:
+    def has_update() -> bool:
         lines = audit_log.read(folder / "audit.jsonl")
-        return sum((one["what"], one.get("type")) == (what, "client-update") for one in lines)
+        return any(one.get("type") == "client-update" for one in lines)
 
     # Given a site that is in a training
     folder = wards.site("lab-1")
@@ -98,7 +98,7 @@ def test_a_withdrawal_while_the_broker_is_away_stops_the_update_that_waits(
     # When the broker goes, the update gets ready, and a person withdraws
     with broker_away(wards):
         (folder / "data/hold").unlink()
-        wait_until(lambda: updates("sending"), site)
+        wait_until(has_update, site)
         ada.sees("not connected")
         ada.decides("Withdraw", "Bo", reason="consent ended")
         ada.sees("withdrawn by Bo")
@@ -106,7 +106,7 @@ def test_a_withdrawal_while_the_broker_is_away_stops_the_update_that_waits(
     withdrawn = {"lab-1": {"state": "withdrawn", "reason": "consent ended"}}
     wait_until(lambda: wards.answers() == withdrawn, lead, site)
     wait_until(lambda: "the site has withdrawn the study new" in refusals("out"), lead, site)
-    assert (status("out")["updates_counted"], updates("confirmed")) == (0, 0)
+    assert status("out")["updates_counted"] == 0
     wait_until(lambda: "not connected" not in ada.reads(), site)
     ada.clicks("What has left")
-    print(ada.reads(), site.output, (folder / "audit.jsonl").read_text())
+    ada.sees("The site has recalled 1 before")

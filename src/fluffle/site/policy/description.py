@@ -106,9 +106,11 @@ def _of_work(policy: SitePolicy) -> Iterator[str]:
     pauses = "" if policy.has_privacy_budget else pauses
     yield f"reports: that the site is at work, how far a transfer is{pauses}"
     if not policy.has_privacy_budget:
-        yield "  in an endless run without a study, also whether it can read its data, and when"
         counts = ", ".join(filter(policy.metric_leaves, HEALTH_COUNTS))
-        yield f"  they have changed{f'; its numbers of {counts}' if counts else ''}"
+        yield (
+            "  in an endless run without a study, also whether it can read its data, and when "
+            f"they have changed{f'; its numbers of {counts}' if counts else ''}"
+        )
     if policy.hours is not None:
         yield f"hours: only {policy.hours.open}"
     for key, limit in policy.traffic.model_dump(exclude_none=True).items():

@@ -49,6 +49,8 @@ class SentMessages:
     size: int = 0
     first_at: float = 0.0
     last_at: float = 0.0
+    #: How many of them the site has stopped trying to send.
+    recalled: int = 0
     #: The names of all that was in them.
     contents: dict[str, None] = field(default_factory=dict)
     #: The columns that statistics or tables of patients have summed up.
@@ -73,6 +75,11 @@ class SentMessages:
         contents = f", with {format_names([*self.contents], 20)}" if self.contents else ""
         if self.columns:
             contents += f", and summaries of {format_names([*self.columns], 20)}"
+        if self.recalled:
+            contents += (
+                f". The site has recalled {self.recalled:,} before the broker confirmed the "
+                "receipt. Such a message may not have arrived, but counts as sent."
+            )
         return f"{self.count:,} ({human_bytes(self.size)}, {period}){contents}"
 
 
@@ -111,8 +118,8 @@ class StudyDisclosures:
     #: How often the code has started with the sandbox (True) and without it.
     starts: Counter[bool] = field(default_factory=Counter)
 
-    def add_sent(self, entry: Mapping[str, Any], version: VersionDisclosures) -> None:
-        """Count a line ``sending``."""
+    def add_sent(self, entry: Mapping[str, Any], version: VersionDisclosures) -> SentMessages:
+        """Count a line ``sending``. Returns the messages of its kind."""
         content = entry.get("content", {})
         is_refusal = content.get("refusal") or content.get("findings", {}).get("why_no_metrics")
         kind = ClientFailed.type if is_refusal else entry["type"]
@@ -125,6 +132,7 @@ class StudyDisclosures:
         elif kind == ReleasedError.kind:
             who = f"{minute_of(entry['at'])}, released by {entry['by']}"
             self.released[entry["error"]] = f"{who}: {content['text']}"
+        return self.sent[kind]
 
 
 class DisclosureReport:
@@ -146,6 +154,7 @@ class DisclosureReport:
         self.damage = ""
         self.verdict = "there is none yet"
         self._study_of_run: dict[str, str] = {}
+        self._unconfirmed: dict[str, SentMessages] = {}
         for line in others.all_entries() if others else ():
             sha256 = line.get("study", "")
             study = self._study(sha256)
@@ -214,9 +223,12 @@ class DisclosureReport:
         elif what == "event" and _is_refusing_event(entry):
             study.sent[ClientFailed.type].add(entry)
         elif what == "sending" and entry.get("type") in KINDS:
-            study.add_sent(entry, version)
+            self._unconfirmed[entry.get("message_id", "")] = study.add_sent(entry, version)
             self.usage.add(entry)
             self.account.add(entry)
+        elif what in ("confirmed", "recalled"):
+            if sent := self._unconfirmed.pop(entry.get("message_id", ""), None):
+                sent.recalled += what == "recalled"
 
     def _add_texts(self, entry: Mapping[str, Any], study: StudyDisclosures) -> None:
         content = entry.get("content", {})
