@@ -13,7 +13,7 @@ from fluffle.schemas.privacy_accounting import epsilon_of
 from fluffle.schemas.study.proposals import Refusal, Study, site_settings
 from fluffle.site import audit_log
 from fluffle.site.audit_log import AuditLog
-from fluffle.site.studies.disclosure_report import disclosure_report
+from fluffle.site.studies.disclosure_sheet import disclosure_sheet
 from fluffle.site.studies.other_federations import OtherFederations
 from fluffle.site.studies.privacy_text import covered_trainings, patient_account_lines
 from fluffle.site.studies.store import StoredStudy
@@ -217,7 +217,7 @@ def test_the_report_names_rows_and_earlier_updates_without_protection(tmp_path):
     site = Federation(tmp_path, {"dp_sgd": {"epsilon": 9.0, "unit": "row"}})
     assert site.train("run", private(), unit="row")
     report = site.report()
-    lines = patient_account_lines(site.policy, report.account, report.studies[""].account, [])
+    lines = patient_account_lines(site.policy, report.account, report.of_study("").account, [])
     text = " ".join(lines)
     assert f"epsilon {oracle([(private(), 1)]):.3g} of 9 for each row (not patient)" in text
     assert "1 update that the site has sent without DP-SGD" in text
@@ -282,7 +282,7 @@ def test_a_studys_report_counts_the_updates_of_earlier_logs(tmp_path, has_study)
             log.add("sending", run_id=run_id, **sent, **named)
         OtherFederations(site.site, site.name).account.save()
     kept = StoredStudy(study.sha256, study, 0.0, None)
-    report = disclosure_report(kept, [], "lab", [], site.policy, site.report())
+    report = disclosure_sheet([kept], "lab", [], site.policy, site.report())
     epsilon = oracle([(private(), 1)] * (1 + has_study))
     assert report.parts["privacy budget"][0].startswith(f"This study has epsilon {epsilon:.3g} ")
     assert "The last run, second," in report.parts["privacy budget"][0]
@@ -295,5 +295,5 @@ def test_a_report_counts_what_was_withheld_before_a_run_had_a_study(tmp_path):
     site = Federation(tmp_path, {"dp_sgd": {"epsilon": 9.0}})
     site.log.add("withheld", type="client-failed", run_id="unread", why="the policy")
     kept = StoredStudy(study.sha256, study, 0.0, None)
-    report = disclosure_report(kept, [], "lab", [], site.policy, site.report())
+    report = disclosure_sheet([kept], "lab", [], site.policy, site.report())
     assert "held back by the policy: 1." in " ".join(report.parts["what has left the site"])

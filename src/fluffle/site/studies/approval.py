@@ -229,7 +229,7 @@ class SiteStudy:
             title = f"{minute_of(one.at)}: the {one.during} failed in run {one.run_id}{often}"
             state = "This text is not released."
             if by := released_by.get(one.id):
-                has_left = one.id in self.disclosures.studies[self.kept.study.name].released
+                has_left = one.id in self.disclosures.of_study(one.study).released
                 why = "yet" if failures.may_leave(one.study) else "while the study is withdrawn"
                 state = f"Released by {by}, {'and sent' if has_left else f'but not sent {why}'}."
             shown.append(

@@ -149,15 +149,15 @@ class DisclosureReport:
         self._logged_names: dict[str, str] = {}
         self.usage = Usage()
         self.account = PatientAccount(others)
-        #: By the study's name. "": the site's own task, and lines that name no study.
-        self.studies: defaultdict[str, StudyDisclosures] = defaultdict(StudyDisclosures)
+        #: By the study's name, or by a hash whose name is not known.
+        self._studies: defaultdict[str, StudyDisclosures] = defaultdict(StudyDisclosures)
         self.damage = ""
         self.verdict = "there is none yet"
         self._study_of_run: dict[str, str] = {}
         self._unconfirmed: dict[str, SentMessages] = {}
         for line in others.all_entries() if others else ():
             sha256 = line.get("study", "")
-            study = self._study(sha256)
+            study = self.of_study(sha256)
             study.elsewhere += is_update(line)
             study.rho += line.get("rho") or 0.0
             study.account.add(line)
@@ -181,12 +181,16 @@ class DisclosureReport:
 
     def of_version(self, sha256: str) -> VersionDisclosures:
         """Returns what is known about the version with this hash."""
-        return self._study(sha256).versions[sha256]
+        return self.of_study(sha256).versions[sha256]
 
-    def _study(self, sha256: str) -> StudyDisclosures:
-        """The log still has the name of a version whose folder is deleted."""
+    def of_study(self, sha256: str) -> StudyDisclosures:
+        """Returns what is known about all versions of the study that has a version with this hash.
+
+        "": the site's own task, and lines that name no study.
+        """
+        # The log still has the name of a version whose folder is deleted.
         name = sha256 and (self._name_of(sha256) or self._logged_names.get(sha256))
-        return self.studies[name or sha256]
+        return self._studies[name or sha256]
 
     def _add(self, entry: Mapping[str, Any]) -> None:
         if entry.get("type") == Answer.kind:
@@ -198,7 +202,7 @@ class DisclosureReport:
         sha256 = entry.get("study") or self._study_of_run.get(run_id, "")
         if what == "proposal" and "name" in entry:
             self._logged_names[sha256] = str(entry["name"])
-        study = self._study(sha256)
+        study = self.of_study(sha256)
         version = study.versions[sha256]
         version.runs.add(entry)
         version.has_read |= what == "process"
@@ -226,15 +230,14 @@ class DisclosureReport:
             self._unconfirmed[entry.get("message_id", "")] = study.add_sent(entry, version)
             self.usage.add(entry)
             self.account.add(entry)
-        elif what in ("confirmed", "recalled"):
-            if sent := self._unconfirmed.pop(entry.get("message_id", ""), None):
-                sent.recalled += what == "recalled"
+        elif what in ("confirmed", "recalled") and entry.get("message_id") in self._unconfirmed:
+            self._unconfirmed.pop(entry["message_id"]).recalled += what == "recalled"
 
     def _add_texts(self, entry: Mapping[str, Any], study: StudyDisclosures) -> None:
         content = entry.get("content", {})
         if entry.get("type") == StudyStatuses.kind:
             for sha256, status in content.get("studies", {}).items():
-                self._study(sha256).texts.update(audit_log.texts_in(status))
+                self.of_study(sha256).texts.update(audit_log.texts_in(status))
             content = {"closed": content.get("closed")}
         if entry.get("type") != ReleasedError.kind:
             study.texts.update(dict.fromkeys([*audit_log.texts_in(content), *_words(content)], 1))

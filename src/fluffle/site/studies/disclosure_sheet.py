@@ -34,7 +34,7 @@ def disclosure_sheet(
 
     versions: all, the oldest first. stored: the decisions, of which the log may lack some.
     """
-    own = disclosures.studies[versions[0].study.name]
+    own = disclosures.of_study(versions[0].sha256)
     # Nothing has left for a version that was only proposed, so it must not speak for the study.
     allowed = [
         one for one in versions if one.last_approval or own.versions[one.sha256].runs.joined
@@ -46,7 +46,7 @@ def disclosure_sheet(
         "as of": f"{minute_of(time.time())} {time.strftime('%Z')}",
         "audit log": disclosures.verdict,
     }
-    if lacks := " ".join(_lacks(own, disclosures.studies[""])):
+    if lacks := " ".join(_lacks(own, disclosures.of_study(""))):
         facts["other logs"] = lacks
     hashes = {one.sha256 for one in versions}
     decisions = [one for one in stored if one.study in hashes]
@@ -54,7 +54,7 @@ def disclosure_sheet(
         "versions of the study": [*_versions(versions, own, study.purpose)],
         "decisions": [*_decisions(decisions, own, disclosures.usage, len(hashes) > 1)] or ["none"],
         "what was read at the site": [*_read(versions, own)],
-        "what has left the site": [*_sent_lines(own, disclosures.studies[""])],
+        "what has left the site": [*_sent_lines(own, disclosures.of_study(""))],
         "isolation of the code": [
             _isolation(own.starts),
             *(f"The launcher, which can run it on another machine: {one}" for one in own.launchers),
