@@ -174,7 +174,7 @@ def test_the_table_to_the_target_compares_with_the_first_run(
     assert rows["time"][:2] == [PrintedCell("10.0 s"), PrintedCell("20.0 s", remark="2.0 ×")]
     assert rows["sent"][:2] == [PrintedCell("2.20 kB"), PrintedCell("5.50 kB", remark="2.5 ×")]
     assert rows["cost"][:2] == [PrintedCell("50.0 EUR"), PrintedCell("100 EUR", remark="2.0 ×")]
-    assert rows["time"][2] == PrintedCell("not reached, best 10.0 %")
+    assert rows["time"][2] == PrintedCell("not reached, best 10.00%")
 
 
 def test_virtual_seconds_are_not_compared_with_real_ones(real: RunData, virtual: RunData) -> None:
@@ -274,8 +274,8 @@ def test_a_regression_is_shown_by_its_own_metrics(tmp_path: Path) -> None:
     assert error.lines[0].get_ydata().tolist() == [1.5, 0.5]
     table = tables.facts([run])
     assert (table["test loss at the end"], table["test mean absolute error at the end"]) == (
-        ["1.00"],
-        ["0.500"],
+        ["1"],
+        ["0.5"],
     )
     assert not [name for name in table if "accuracy" in name]
 
@@ -302,7 +302,7 @@ def test_participation_shows_who_counts_more_often(real: RunData) -> None:
     heights = [bar.get_height() for bar in axes.patches]
     assert heights == pytest.approx([9 / 5, 3 / 5, 3 / 5])
     # Between two groups, a bar would hide that of another run
-    assert [bar.get_center()[0] for bar in axes.patches] == pytest.approx([2, 6, 9])
+    assert [bar.get_center()[0] for bar in axes.patches] == pytest.approx([1, 2, 3])
     (label,) = figure.legends[0].get_texts()
     assert label.get_text() == "real: 3 of 5 clients have a counted update"
 
@@ -389,7 +389,7 @@ def test_a_run_that_was_evaluated_by_client_shows_how_they_differ(tmp_path: Path
 def test_the_page_says_how_clients_differ(report: Path) -> None:
     html = report.read_text()
     assert '<figure id="accuracy-by-client" ' in html
-    assert "<td>25.0 %</td>" in html
+    assert "<td>25.00%</td>" in html
     assert "<td>12.5 points</td>" in html
 
 

@@ -74,7 +74,7 @@ def test_the_line_is_the_mean_and_the_band_a_standard_deviation(runs: list[RunDa
 
 def test_tables_have_a_column_for_each_series(runs: list[RunData]) -> None:
     facts = tables.facts(runs)
-    assert facts["test accuracy at the end"] == ["75.0 ± 5.0 %", "82.0 ± 7.5 %"]
+    assert facts["test accuracy at the end"] == ["75.00 ± 5.00%", "82.00 ± 7.55%"]
     assert facts["strategy"][1].startswith("balanced with FedProx, mu = 0.1, ")
     assert facts["seeds"] == ["1 to 3", "1 to 3"]
     assert tables.settings(runs) == {"training.proximal_mu": ["–", "0.1"]}
@@ -89,7 +89,7 @@ def test_who_never_reaches_the_target_is_counted_and_said(runs: list[RunData]) -
         PrintedCell("4 ± 1.7", remark="0.80 ×"),
     ]
     none = tables.to_target([run for run in runs if run.label in ("plain-1", "prox-1")])
-    assert none["updates"][0] == PrintedCell("not reached, best 70.0 %")
+    assert none["updates"][0] == PrintedCell("not reached, best 70.00%")
 
 
 def test_series_are_compared_seed_by_seed(runs: list[RunData]) -> None:

@@ -1,7 +1,5 @@
 """Figures that compare clients: their speed, counted updates and turns."""
 
-from collections.abc import Iterable
-
 import numpy as np
 from matplotlib.axes import Axes
 from matplotlib.colors import LogNorm, Normalize
@@ -18,7 +16,9 @@ from fluffle.report.run_data import Floats, Ints, RunData, TurnTimes
 _ROWS = 80
 _COLUMNS = 60
 #: Up to this many clients, the axis shows their names.
-_NAMED = 15
+_NAMED = 24
+#: The height of a row with a name, in inches.
+_NAMED_ROW = 0.125
 #: The most letters of a name, which leave the axes two thirds of a figure.
 _NAME = 16
 #: The largest number of lanes, turns and versions in a timeline.
@@ -42,10 +42,10 @@ def response_times(runs: list[RunData]) -> Figure:
     skewed = low > 0 and high > 10 * low
     norm = LogNorm(low, high) if skewed else Normalize(0, high or 1)
     highest = 2.6 if len(shown) < 3 else 1.7  # several panels have to fit on a page
-    heights = [min(highest, 0.7 + 0.14 * len(cells)) for cells, _ in maps]
+    heights = [0.7 + _NAMED_ROW * len(who) if len(who) <= _NAMED else highest for _, who in maps]
     figure = Figure(figsize=(style.COLUMN, sum(heights) + 0.5), layout="constrained")
     panels = figure.subplots(len(shown), 1, squeeze=False, height_ratios=heights)[:, 0]
-    for axes, run, (cells, names) in zip(panels, shown, maps, strict=True):
+    for axes, run, (cells, who) in zip(panels, shown, maps, strict=True):
         last = run.updates.base_version.max() + 1
         image = axes.imshow(
             np.ma.masked_invalid(cells),
@@ -58,7 +58,7 @@ def response_times(runs: list[RunData]) -> Figure:
         axes.set_facecolor(style.NOTHING)
         if len(runs) > 1:
             style.title_above(axes, run.label)
-        _name_rows(axes, names)
+        _name_rows(axes, who, figure_labels(run))
         axes.grid(visible=False)
         axes.xaxis.set_major_locator(MaxNLocator(6, integer=True))
     cohort = all(run.experiment.participation.mode == "cohort" for run in shown)
@@ -81,15 +81,16 @@ def response_times(runs: list[RunData]) -> Figure:
 
 
 def participation(runs: list[RunData]) -> Figure:
-    """Plots the counted updates per client (mean = 1) for ten groups, from fast to slow clients."""
+    """Plots the counted updates per client (mean = 1) in groups, from fast to slow clients."""
     shares = [_participation(run) for run in runs]
     if not any(len(share) > 1 for share, _ in shares):
         raise style.EmptyFigure("fewer than two clients have a counted update")
     figure = Figure(figsize=(style.COLUMN, 2.1), layout="constrained")
     axes = figure.subplots()
     width = 0.8 / len(runs)
+    groups = max(len(share) for share, _ in shares)
     for index, (share, _) in enumerate(shares):
-        places = (np.arange(len(share)) + 0.5) * _GROUPS / max(1, len(share)) + 0.5
+        places = (np.arange(len(share)) + 0.5) * groups / max(1, len(share)) + 0.5
         if len(runs) > _SIDE_BY_SIDE:
             axes.plot(places, share, **style.marker(index), **style.line(index))
         else:
@@ -97,9 +98,10 @@ def participation(runs: list[RunData]) -> Figure:
             axes.bar(places, share, width * 0.92, **style.bar(index))
     handles = list(axes.containers) or style.legend_handles(len(runs))
     axes.axhline(1, color=style.INK, linewidth=1, linestyle=(0, (4, 2)))
-    axes.set_xticks(range(1, _GROUPS + 1))
+    axes.set_xticks(range(1, groups + 1))
     axes.grid(axis="x", visible=False)
-    axes.set_xlabel("ten groups of clients, from fastest to slowest")
+    what = "ten groups of clients" if groups == _GROUPS else "clients"
+    axes.set_xlabel(f"{what}, from fastest to slowest")
     axes.set_ylabel("updates per client\n(mean = 1)")
     labels = [
         f"{run.label}: {count:,} of {run.experiment.everybody:,} clients have a counted update"
@@ -126,7 +128,7 @@ def timeline(runs: list[RunData]) -> Figure:
     lanes = [_lanes(turns, most) for _, turns in shown]
     until_s = min(_window(turns, who) for (_, turns), who in zip(shown, lanes, strict=True))
     by, unit = seconds_unit(until_s)
-    heights = [0.55 + 0.095 * len(who) for who in lanes]
+    heights = [0.55 + _NAMED_ROW * len(who) for who in lanes]
     figure = Figure(figsize=(style.COLUMN, sum(heights) + 0.5), layout="constrained")
     panels = figure.subplots(len(shown), 1, squeeze=False, sharex=True, height_ratios=heights)[:, 0]
     for axes, (run, turns), who in zip(panels, shown, lanes, strict=True):
@@ -136,9 +138,9 @@ def timeline(runs: list[RunData]) -> Figure:
         _bars(axes, turns, who, until_s, by)
         axes.set_xlim(0, until_s / by)
         axes.set_ylim(len(who) - 0.4, -0.6)
-        labels = _labels(run, who) if len(who) <= _NAMED else [""] * len(who)
-        axes.set_yticks(range(len(who)), labels)
-        axes.set_ylabel("client" if len(who) <= _NAMED else "slow  ← client →  fast")
+        labels = figure_labels(run)
+        axes.set_yticks(range(len(who)), [labels.get(client, "") for client in who])
+        axes.set_ylabel("client" if labels else "slow  ← client →  fast")
         axes.tick_params(axis="y", length=0)
         axes.grid(visible=False)
         if len(runs) > 1:
@@ -212,21 +214,32 @@ def _cells(run: RunData) -> tuple[Floats, NDArray[np.str_]]:
     row = rank * rows // len(names)
     column = run.updates.base_version * columns // versions
     cells = _means(row * columns + column, run.updates.response_s, rows * columns)
-    return cells.reshape(rows, columns), np.array(_labels(run, names))
+    return cells.reshape(rows, columns), names
 
 
-def _labels(run: RunData, clients: Iterable[str]) -> list[str]:
-    return short_labels({one: run.client_names.get(one, one) for one in clients}, _NAME)
+def mean_response_times(run: RunData) -> dict[str, float]:
+    """Returns the seconds of each client that has answered, from the fastest to the slowest."""
+    clients, rank = _by_speed(run.updates.client, run.updates.response_s)
+    means = _means(rank, run.updates.response_s, len(clients))
+    return dict(zip(clients.tolist(), means.tolist(), strict=True))
 
 
-def _name_rows(axes: Axes, names: NDArray[np.str_]) -> None:
-    if len(names) <= _NAMED:
-        axes.set_yticks(range(len(names)), names)
+def figure_labels(run: RunData) -> dict[str, str]:
+    """Returns what all figures call each client; nothing if there are too many to name."""
+    took_part = {*run.updates.client.tolist(), *(run.turns.client.tolist() if run.turns else ())}
+    if len(took_part) > _NAMED:
+        return {}
+    names = {client: run.client_names.get(client, client) for client in took_part}
+    return dict(zip(names, short_labels(names, _NAME), strict=True))
+
+
+def _name_rows(axes: Axes, who: NDArray[np.str_], labels: dict[str, str]) -> None:
+    if labels:
+        axes.set_yticks(range(len(who)), [labels[client] for client in who])
         axes.set_ylabel("client")
     else:
-        rows = min(len(names), _ROWS)
-        axes.set_yticks([0, rows - 1], ["fastest", "slowest"])
-        axes.set_ylabel(f"{len(names):,} clients")
+        axes.set_yticks([0, min(len(who), _ROWS) - 1], ["fastest", "slowest"])
+        axes.set_ylabel(f"{len(who):,} clients")
 
 
 def _participation(run: RunData) -> tuple[Floats, int]:

@@ -4,7 +4,7 @@ For several seeds, the line is the mean, and the band or bar is one standard dev
 sample) to each side. Values between two evaluations are interpolated. A run that ends before the
 others keeps its last value, so that the line ends at the mean that a table shows.
 
-If a curve shows validation results, a star marks the result on test examples.
+A star marks the run's result on test examples, unless the curve itself ends with it.
 """
 
 import re
@@ -27,6 +27,7 @@ from fluffle.report import style
 from fluffle.report.costs import common_currency, target_of, worker_hours
 from fluffle.report.run_data import Floats, RunData
 from fluffle.report.series import Series, are_groups, repeats_of, series_of
+from fluffle.report.significance_tests import last_measured
 from fluffle.results.baselines import ALONE, FEDERATED, POOLED
 from fluffle.results.result_scope import are_comparable, meaning_of, scoped_label
 from fluffle.schemas import UserError
@@ -173,12 +174,18 @@ def band(series: Series, x_of: X, name: str) -> Band:
 
 
 def ends(series: Series, x_of: X, name: str) -> tuple[Floats, Floats]:
-    """Returns where the curve of each run ends: x and the metric, shape (measured runs,)."""
+    """Returns the result of each run: x and the metric, shape (measured runs,). If the result lacks
+    this metric, an earlier version stands in, but never one that the run has discarded.
+    """
     found = []
     for run in series.runs:
-        version, y = run.evaluations.measured(name)
-        if len(version):
-            found.append((x_of(run)[version[-1]], y[-1]))
+        if (result := run.result.version) is None:
+            continue
+        versions, values = run.evaluations.measured(name)
+        if (value := last_measured(run, name)) is not None:
+            found.append((x_of(run)[result], value))
+        elif (earlier := versions < result).any():
+            found.append((x_of(run)[versions[earlier][-1]], values[earlier][-1]))
     x, y = np.array(found, float).reshape(-1, 2).T
     return x, y
 
@@ -234,12 +241,7 @@ def _figure(runs: list[RunData], names: list[str], x_of: X, x_label: str) -> Fig
                 high = (mean + spread) * by
                 axes.fill_between(x, low, high, color=style.colour(index), alpha=0.14, linewidth=0)
             drawn += [mean, mean + spread]
-            _, tested = ends(one, x_of, name.removeprefix(VALIDATION))
-            if name.startswith(VALIDATION) and len(tested) and one.first.measured_on == OF_GLOBAL:
-                axes.scatter(
-                    x[-1], tested.mean() * by, 36, style.colour(index), marker="*", zorder=3
-                )
-                notes.append("Stars show the results on test examples.")
+            notes += _mark_result(axes, one, x_of, name, by, index)
         if _mark_divergence(axes, series, x_of):
             notes.append("A cross marks where a run has diverged.")
         for index, kind, value in levels(series, name):
@@ -269,6 +271,22 @@ def _figure(runs: list[RunData], names: list[str], x_of: X, x_label: str) -> Fig
     if notes:
         style.note_below(figure, " ".join(dict.fromkeys(notes)))
     return figure
+
+
+def _mark_result(
+    axes: Axes, series: Series, x_of: X, name: str, by: float, index: int
+) -> list[str]:
+    """Draw the star of a curve, if it has one. Returns the sentences that explain it."""
+    tested = name.removeprefix(VALIDATION)
+    x, y = ends(series, x_of, tested)
+    is_earlier = any(run.has_earlier_result for run in series.runs)
+    is_news = is_earlier or name != tested
+    is_test = series.first.measured_on == OF_GLOBAL and not tested.startswith((TRAIN, PERSONAL))
+    if not (len(x) and is_news and is_test):
+        return []
+    axes.scatter(x.mean(), y.mean() * by, 36, style.colour(index), marker="*", zorder=3)
+    which = ["A run's result is its best version, and not its last."] * is_earlier
+    return ["Stars show the results on test examples.", *which]
 
 
 def _mark_divergence(axes: Axes, series: Sequence[Series], x_of: X) -> bool:

@@ -31,6 +31,7 @@ from fluffle.report.style import (
     marker_positions,
     title_above,
 )
+from fluffle.worker.engines.model_files import saved_model, saved_shared
 
 #: The figure of lost turns shows at most this many reasons. The less frequent reasons are added up.
 _KINDS = 10
@@ -91,10 +92,12 @@ def confusion(runs: list[RunData]) -> Figure:
     matrices = [(run.label, run.confusion) for run in runs if run.confusion is not None]
     if not any(np.isfinite(run.evaluations.decisive).any() for run in runs):
         raise EmptyFigure("")  # the runs do not measure an accuracy
+    if not matrices and all(saved_model(run.folder) or saved_shared(run.folder) for run in runs):
+        raise EmptyFigure("")  # it is saved with the model, unless the task has none
     if not matrices:
         raise EmptyFigure(
-            "there is no confusion.json. To create this file, run fluffle export DIR on a machine "
-            "with TensorFlow"
+            "the run has not saved its model. If that is a classifier in Keras, fluffle export DIR "
+            "saves the model and counts the matrix"
         )
     columns = min(2, len(matrices))
     rows = -(-len(matrices) // columns)
@@ -224,8 +227,8 @@ PICTURES = (
     Picture(
         "confusion",
         "Confusion matrix",
-        "For the test examples of each true class: the percentage that the last version assigns to "
-        "each class.",
+        "For the test examples of each true class: the percentage that the run's result assigns "
+        "to each class.",
         confusion,
         "panels",
     ),
@@ -248,9 +251,9 @@ PICTURES = (
     Picture(
         "participation",
         "Participation by client speed",
-        "Clients in ten groups by their mean response time. A value of 1 means that the group's "
-        "updates were counted as often as the average. If values become lower to the right, fast "
-        "clients influence the model more.",
+        "Clients in up to ten groups by their mean response time. A value of 1 means that the "
+        "group's updates were counted as often as the average. If values become lower to the "
+        "right, fast clients influence the model more.",
         participation,
         "together",
     ),

@@ -19,6 +19,7 @@ from fluffle.monitor.machine_table import machine_table, machine_warnings
 from fluffle.monitor.site_table import site_table
 from fluffle.organiser.study_table.model_selection import FINDINGS, choices_among
 from fluffle.report import tables
+from fluffle.report.client_table import client_table
 from fluffle.report.costs import target_of
 from fluffle.report.figures import PICTURES, Picture
 from fluffle.report.interactive import INTERACTIVE, write_interactive
@@ -111,6 +112,15 @@ def _machines_part(run: RunData) -> tuple[str, PrintedTable, list[str]] | None:
     warnings = machine_warnings({"machines": rows, "slow_link": run.slow_link})
     table = machine_table(rows, _MACHINES)
     return None if table is None else (run.label, table, [text for _, text in warnings])
+
+
+def _client_tables(runs: list[RunData]) -> list[tuple[str, PrintedTable]]:
+    """Returns a table for each run that has a panel in the figures, with the run's label."""
+    return [
+        (one.label + f", seed {one.seeds[0]}" * (len(one.runs) > 1), table)
+        for one in series_of(runs)[:_PANELS]
+        if (table := client_table(one.first))
+    ]
 
 
 def _with_target_and_price(run: RunData, target: float | None, price: float | None) -> RunData:
@@ -223,6 +233,7 @@ def _render(
         studies=studies,
         sites=[(run, table) for run in by_site if (table := site_table(run.sites))],
         machines=[part for run in runs if (part := _machines_part(run))],
+        clients=_client_tables(runs),
         labels=labels,
         settings=tables.series_table(labels, tables.settings(runs)),
         compared=tables.comparison(runs),

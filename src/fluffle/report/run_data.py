@@ -166,6 +166,8 @@ class RunData:
     experiment: Experiment
     elapsed_s: float
     versions: VersionArrays
+    #: The version that users get. Until it is measured, ``result`` describes another one.
+    result_version: int
     result: ScopedResult
     evaluations: EvaluationArrays
     updates: UpdateArrays
@@ -216,6 +218,11 @@ class RunData:
     def measured_on(self) -> str:
         """What the accuracy and the loss describe, such as the clients' own models."""
         return self.result.measured_on
+
+    @property
+    def has_earlier_result(self) -> bool:
+        """Whether the run has finished with another version than its last."""
+        return self.result_version < len(self.versions.made_s) - 1
 
     @property
     def clock(self) -> str:
@@ -288,6 +295,7 @@ def read_run(folder: Path, label: str, by_client: bool = False) -> RunData:
             experiment=now.experiment,
             elapsed_s=now.elapsed_s,
             versions=_versions(ledger),
+            result_version=now.result_version,
             result=result,
             evaluations=_evaluations(ledger, result),
             updates=_updates(ledger),

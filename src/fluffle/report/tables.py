@@ -37,6 +37,7 @@ from fluffle.results.baselines import ALONE, POOLED
 from fluffle.results.result_scope import are_comparable
 from fluffle.schemas.messages import VALIDATION
 from fluffle.schemas.metrics.client_spread import GLOBAL, OF_GLOBAL, OF_OWN
+from fluffle.schemas.metrics.criterion import metric_text
 from fluffle.tabular.table import PrintedCell, PrintedColumn, PrintedTable
 
 #: With more series than this, tables have a row for each series instead of a column.
@@ -265,9 +266,7 @@ def _others(runs: list[RunData]) -> dict[str, Callable[[Series], str]]:
     if not all(run.evaluations.count("accuracy") and run.diverged_at is None for run in runs):
         names = ["loss", *names]
     return {
-        f"{label_among(runs, name)} at the end": _last(
-            name, _percents if name in ACCURACIES else _digits
-        )
+        f"{label_among(runs, name)} at the end": _last(name, partial(_metric, name))
         for name in names
     }
 
@@ -280,9 +279,7 @@ def _of_baselines(runs: list[RunData]) -> dict[str, Callable[[Series], str]]:
 
     names = sorted({name for run in runs for one in run.baselines.values() for name in one})
     return {
-        f"{metric_label(name)}, {kind}": _mean(
-            partial(value, kind, name), _percents if name in ACCURACIES else _digits
-        )
+        f"{metric_label(name)}, {kind}": _mean(partial(value, kind, name), partial(_metric, name))
         for name in names
         if not name.startswith(VALIDATION)
         for kind in (POOLED, ALONE)
@@ -387,7 +384,9 @@ def _chosen(runs: list[RunData]) -> dict[str, Callable[[Series], str]]:
         return float(values.max() if rises else values.min()) if len(values) else None
 
     return {
-        f"best {label_among(runs, name)}": _mean(partial(best, name, criterion.rises), _digits)
+        f"best {label_among(runs, name)}": _mean(
+            partial(best, name, criterion.rises), partial(_metric, name)
+        )
         for run in runs
         if (criterion := run.evaluations.criterion) and (name := run.evaluations.chosen)
         if name not in ACCURACIES
@@ -418,12 +417,20 @@ def _personal(name: str, form: Form) -> Callable[[Series], str]:
 # ---- forms
 
 
-def _percents(value: float, spread: float | None, unit: str = "%") -> str:
+def _metric(name: str, value: float, spread: float | None) -> str:
+    """Rounds as the summary and the live page do."""
+    text = metric_text(name, value)
+    if text.endswith("%") and spread is not None:
+        return f"{text.removesuffix('%')} ± {metric_text(name, spread)}"
+    return text + (f" ± {digits(spread, 2)}" if spread else "")
+
+
+_percents = partial(_metric, "accuracy")
+
+
+def _points(value: float, spread: float | None) -> str:
     around = "" if spread is None else f" ± {spread * 100:.1f}"
-    return f"{value * 100:.1f}{around} {unit}"
-
-
-_points = partial(_percents, unit="points")
+    return f"{value * 100:.1f}{around} points"
 
 
 def _counts(value: float, spread: float | None) -> str:
