@@ -74,6 +74,7 @@ def aggregator(
     from fluffle.monitor.tracking import tracked, trackers
     from fluffle.organiser.run_at_sites import Federation, check_can_lead, summary_of
     from fluffle.organiser.studies.run_series import check_proposed
+    from fluffle.runner.client_names import names_for_aggregator
     from fluffle.runner.current_model import following
     from fluffle.runner.initial_weights import (
         check_same_initial,
@@ -118,6 +119,7 @@ def aggregator(
                 "the selection. Unset OTEL_EXPORTER_OTLP_ENDPOINT, or set OTEL_SDK_DISABLED=true."
             )
         exit_on_sigterm(STOPPED)
+        run = replace(run, client_names=names_for_aggregator(run))
         metrics = AggregatorMetrics(registry, out, federation)
         _log.info(
             "connecting to RabbitMQ and preparing its queues. Over a slow network, this can take "

@@ -12,20 +12,37 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+from fluffle.base.memory import memory, release_memory
+from fluffle.base.sizes import GB, human_bytes
 from fluffle.plugins.registry import FOLDER
 from fluffle.schemas import Experiment, Tensors, UserError
 from fluffle.schemas.codec import pack, unpack
 
 #: What such a function returns: plain values by name, and arrays.
 Answer = tuple[dict[str, Any], Tensors]
+#: With less free memory, a framework may not fit. Kubernetes would then end the aggregator, too.
+LEAST_BYTES = GB
+
+
+def check_free_memory() -> None:
+    """Raises: UserError if a further process with a framework may not fit."""
+    release_memory()
+    _, free = memory()
+    if free < LEAST_BYTES:
+        raise UserError(f"only {human_bytes(free)} of memory are free")
 
 
 def call_in_subprocess(
-    function: Callable[..., Answer], experiment: Experiment, code: Path, *words: str
+    function: Callable[..., Answer],
+    experiment: Experiment,
+    code: Path,
+    *words: str,
+    timeout_s: float | None = None,
 ) -> Answer:
     """Returns ``function(experiment, *words)``. code: the folder of the experiment's files.
 
-    Raises: the function's UserError; ChildProcessError if the process ends without an answer.
+    Raises: the function's UserError; ChildProcessError if the process ends without an answer;
+    TimeoutExpired.
     """
     settings = {FOLDER: str(code.resolve())}
     call = [function.__module__, function.__name__, *words]
@@ -38,6 +55,7 @@ def call_in_subprocess(
             capture_output=True,
             text=True,
             errors="replace",
+            timeout=timeout_s,
         )
         if not result.exists():
             raise ChildProcessError(done.stderr.strip().rpartition("\n")[2])

@@ -25,8 +25,7 @@ from fluffle.base.errors import UserError
 from fluffle.base.linked_folder import replacing_folder
 from fluffle.base.logs import WarnOnce
 from fluffle.base.memory import memory
-from fluffle.runner.child_process import Answer, call_in_subprocess
-from fluffle.runner.final_models import LEAST_BYTES
+from fluffle.runner.child_process import LEAST_BYTES, Answer, call_in_subprocess
 from fluffle.schemas import Experiment
 from fluffle.worker.tasks.named_arrays import write_npz
 

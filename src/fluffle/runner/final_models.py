@@ -5,27 +5,19 @@ from pathlib import Path
 
 from fluffle.base.command_lines import shell_command
 from fluffle.base.errors import UserError
-from fluffle.base.memory import memory, release_memory
-from fluffle.base.sizes import GB, human_bytes
 from fluffle.plugins.registry import default_code_folder
-from fluffle.runner.child_process import Answer, call_in_subprocess
+from fluffle.runner.child_process import Answer, call_in_subprocess, check_free_memory
 from fluffle.schemas import Experiment
 
 _log = logging.getLogger(__name__)
-
-#: With less free memory, a framework may not fit. Kubernetes would then end the aggregator, too.
-LEAST_BYTES = GB
 
 
 def save_in_subprocess(folder: Path, experiment: Experiment, code: Path) -> bool:
     """Write the files with which ``fluffle run`` ends. If this machine cannot, for example because
     it lacks the framework, log why and return False.
     """
-    release_memory()
-    _, free = memory()
     try:
-        if free < LEAST_BYTES:
-            raise UserError(f"only {human_bytes(free)} of memory are free")
+        check_free_memory()
         _log.info("saving the model")
         call_in_subprocess(_save, experiment, code, str(folder))
     except (UserError, OSError) as error:

@@ -189,14 +189,11 @@ def warn_of_final_model(experiment: Experiment) -> None:
 
 
 def _with_client_names(run: RunContext) -> RunContext:
+    from fluffle.runner.client_names import read_names
     from fluffle.worker.devices.named_rows import check_rows
-    from fluffle.worker.tasks.per_client_metrics import client_names
-    from fluffle.worker.tasks.registry import load_task, users_code
 
     experiment = run.experiment
-    task = load_task(Plan.of(experiment, "delta", code=run.code))
-    with users_code(task):
-        names = client_names(task) if experiment.task.clients else []
+    names = read_names(experiment, run.code)
     if experiment.devices is not None:
         with as_python_warnings():
             check_rows(experiment.devices, names, experiment.task.clients)
