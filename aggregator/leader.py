@@ -121,11 +121,11 @@ class Leader:
         self._client_names = {str(number): name for number, name in enumerate(run.client_names)}
         is_open = coordinator.turns.open.__contains__
         self._traces = TurnTraces(run.tracing, is_open) if run.tracing.on else None
-        status = StatusObserver(coordinator, self.presence, port, run)
+        self.status = status = StatusObserver(coordinator, self.presence, ledger, port, run)
         self._observers: tuple[Observer, ...] = (
             participants,
             RunNotes(coordinator),
-            ProgressLog(coordinator, run.now),
+            ProgressLog(coordinator, ledger, run.now),
             *([self._traces] if self._traces else []),
             status.troubles,
             status.waits,

@@ -4,7 +4,7 @@ import math
 import time
 from collections.abc import Callable
 
-from fluffle.aggregator.ledger.machine_records import Faults, Stay
+from fluffle.aggregator.ledger.machine_records import End, Faults, Stay
 from fluffle.aggregator.ledger.writer import Ledger
 from fluffle.schemas.codec import one_line
 
@@ -16,6 +16,9 @@ _EVERY_S = 10.0
 #: A later heartbeat alone causes no transaction sooner than this, in seconds, because a fast run
 #: would commit twice for each version.
 _SOONEST_S = 1.0
+#: An idle worker reports once a minute. If one that seemed lost is heard within this time, in
+#: seconds, it was never away.
+_MISTAKEN_S = 90.0
 
 
 class MachineLog:
@@ -30,6 +33,8 @@ class MachineLog:
         self._now = now
         self._room = MAX_ROWS - len(ledger.worker_stays())
         self._present: dict[str, Stay] = {}
+        #: The stays that have ended without a goodbye, and when this was noticed.
+        self._lost: dict[str, tuple[Stay, float]] = {}
         self._faults = ledger.worker_faults()
         self._new_stays: dict[tuple[str, float], Stay] = {}
         self._new_faults: dict[str, Faults] = {}
@@ -40,6 +45,7 @@ class MachineLog:
     def heard(self, worker: str, slots: int, device: str) -> None:
         """Take a heartbeat. device: empty if the worker has not named it this time."""
         now = self._now()
+        self.answered(worker)
         stay = self._present.get(worker)
         if stay is None:
             if self._room <= 0:
@@ -57,11 +63,29 @@ class MachineLog:
 
     def left(self, worker: str, stands_by: bool = False) -> None:
         """Take a worker's goodbye. One that stands by has offered no slot."""
+        self.answered(worker)
         if stay := self._present.pop(worker, None):
-            stay.heard_at = max(stay.heard_at, self._now())
             stay.slots = 0 if stands_by else stay.slots
-            stay.has_left = self._has_news = True
-            self._new_stays[worker, stay.began_at] = stay
+            self._set_end(stay, End.LEFT, self._now())
+
+    def lost(self, worker: str, heard_at: float) -> None:
+        """Take a worker that has vanished. heard_at: the time of its last message."""
+        if stay := self._present.pop(worker, None):
+            self._lost[worker] = stay, self._now()
+            self._set_end(stay, End.LOST, heard_at)
+
+    def answered(self, worker: str) -> None:
+        """Take any sign of life, which may show that the worker was not lost."""
+        if worker in self._lost:
+            stay, noticed_at = self._lost.pop(worker)
+            if self._now() - noticed_at <= _MISTAKEN_S:
+                self._present[worker] = stay
+                self._set_end(stay, End.OPEN, self._now())
+
+    def _set_end(self, stay: Stay, end: End, heard_at: float) -> None:
+        stay.end, stay.heard_at = end, max(stay.heard_at, heard_at)
+        self._new_stays[stay.worker, stay.began_at] = stay
+        self._has_news = True
 
     def failed(self, worker: str, client: str, reason: str) -> None:
         """Take a crash, a refusal, or a failed training that another worker has made good."""

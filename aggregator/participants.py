@@ -75,7 +75,14 @@ class Participants(Observer):
         self, coordinator: Coordinator, ledger: Ledger, port: AggregatorPort, run: RunContext
     ) -> None:
         experiment = coordinator.experiment
-        self.presence = Presence(run.now, coordinator.workers.is_silent, {*experiment.residents})
+        self._machines = MachineLog(ledger, run.now)
+        self.presence = Presence(
+            run.now,
+            self._is_silent,
+            {*experiment.residents},
+            coordinator.workers.rests,
+            self._machines.lost,
+        )
         self.presence.failed_evaluations = FailedEvaluations.of(ledger)
         other_sites = chain(*ledger.departures().values(), experiment.validators)
         self.senders = SenderPermissions(experiment, other_sites, port.is_site, port.user)
@@ -88,7 +95,6 @@ class Participants(Observer):
         self._ledger = ledger
         self._port = port
         self._clock = run.now
-        self._machines = MachineLog(ledger, run.now)
         self._resumed_from = coordinator.version
         #: The sites that have left the run, and have not trained since.
         self._withdrawn = ledger.withdrawn()
@@ -98,6 +104,12 @@ class Participants(Observer):
         self._lost_turns: deque[str] = deque(maxlen=_RECENT_LOSSES)
         #: The newest message that has brought sites the last version.
         self._last_model: Envelope | None = None
+
+    def _is_silent(self, name: str, now: float) -> bool:
+        liveness = self._coordinator.liveness
+        if name in liveness.without_reports:  # only its missing answers can tell
+            return liveness.state_at(name, now) == "silent"
+        return self._coordinator.workers.is_silent(name, now)
 
     def tick(self) -> None:
         """See ``Observer``."""
@@ -142,7 +154,7 @@ class Participants(Observer):
         """Before the coordinator starts: note the workers that an earlier leader has had."""
         if (stays := self._ledger.worker_stays()) or self.has_real_workers:
             last = max((stay.epoch for stay in stays), default=0)
-            stayed = {stay.worker for stay in stays if stay.epoch == last and not stay.has_left}
+            stayed = {stay.worker for stay in stays if stay.epoch == last and not stay.end}
             self._coordinator.expect_workers(sorted(stayed), self._clock())
 
     def begin(self) -> None:
@@ -163,10 +175,13 @@ class Participants(Observer):
         site = site or ""
         if site not in self._experiment.residents:
             self.presence.answered(message.worker)
+            self._machines.answered(message.worker)
             return
         is_for_this_leader = message.run == self._coordinator.run
         self.presence.saw(site)
         self.presence.health.saw(site)
+        if site in self._coordinator.liveness.without_reports:
+            self.presence.add_plain_client(site)
         if is_for_this_leader:
             self._log_lost_versions(site, envelope)
         if RATIONED in envelope.headers:
@@ -246,7 +261,8 @@ class Participants(Observer):
         return self._pass_to_coordinator(event, envelope)
 
     def _on_crash(self, event: Event, memory: int) -> list[Effect]:
-        """The worker stays present, because its next process may already have joined."""
+        """The worker stays present for now, because its next process may already have joined."""
+        self.presence.crashed(event.worker)
         reason = one_line(event.reason or "")
         self._machines.failed(event.worker, event.client or "", reason)
         is_running = self._coordinator.phase != "initialising"

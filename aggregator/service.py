@@ -36,6 +36,7 @@ from fluffle.aggregator.strategies.registry import find_user_strategy, make_stra
 from fluffle.base.logs import warn
 from fluffle.base.memory import memory
 from fluffle.base.sizes import MIB
+from fluffle.base.threads import background_thread
 from fluffle.broker import AggregatorPort, Closed, Envelope, LeadershipLost
 from fluffle.schemas import GlobalModel, MayPass, Plan, RunStamp, UserError
 from fluffle.schemas.earlier import is_legacy_record
@@ -130,8 +131,10 @@ class AggregatorService:
                 return "stopped"
             self.begin()
             try:
-                while self.outcome is None and not self._stop.is_set():
-                    self.pump(_LOOK_UP_S)
+                if self._leader is not None:
+                    with background_thread(self._leader.status.report_outages, "outages"):
+                        while self.outcome is None and not self._stop.is_set():
+                            self.pump(_LOOK_UP_S)
                 self.pause()
             finally:
                 self.close()

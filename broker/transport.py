@@ -286,7 +286,7 @@ class AggregatorPort(Protocol):
         """
 
     def waits(self) -> str:
-        """Returns why the broker cannot be used at the moment; empty if there is a connection."""
+        """Returns why the broker cannot be used at the moment; empty if it can. For any thread."""
 
     def hears(self) -> bool:
         """Returns whether messages have come through in the last seconds. ``waits`` notices a

@@ -52,6 +52,11 @@ class Browser:
         """One of the browser's own, as Emulation.setEmulatedMedia."""
         return self._call(f"{self._session}/goog/cdp/execute", {"cmd": name, "params": parameters})
 
+    def press_arrow_down(self) -> None:
+        for kind in ("rawKeyDown", "keyUp"):
+            key = {"key": "ArrowDown", "windowsVirtualKeyCode": 40}
+            self.command("Input.dispatchKeyEvent", type=kind, **key)
+
     def screenshot(self) -> bytes:
         """What the window shows, as PNG."""
         return base64.b64decode(self._call(f"{self._session}/screenshot", None, "GET"))

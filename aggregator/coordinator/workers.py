@@ -49,9 +49,11 @@ class _Worker:
     def is_missing(self, now: float) -> bool:
         return now > self.heartbeat_at + self.late_s + LATE_S
 
+    def rests(self, now: float) -> bool:
+        return now < self.backs_off_until < inf or now < self.sits_out_until
+
     def takes_turns(self, now: float) -> bool:
-        backs_off = now < self.backs_off_until < inf or now < self.sits_out_until
-        return now < self.present_until and not (self.is_missing(now) or backs_off)
+        return now < self.present_until and not (self.is_missing(now) or self.rests(now))
 
     @property
     def is_broken(self) -> bool:
@@ -113,6 +115,10 @@ class Workers:
         """Returns whether this worker has not left, but is no longer heard."""
         worker = self._workers.get(name)
         return worker is not None and (now >= worker.present_until or worker.is_missing(now))
+
+    def rests(self, name: str, now: float) -> bool:
+        """Returns whether this worker backs off or sits out."""
+        return name in self._workers and self._workers[name].rests(now)
 
     def any_missing(self, now: float) -> bool:
         """Returns whether the broker may still give turns to a machine that has vanished."""

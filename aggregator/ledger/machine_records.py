@@ -7,6 +7,7 @@ machine is also paid for while the run's clock stands still.
 import sqlite3
 from collections.abc import Collection
 from dataclasses import astuple, dataclass
+from enum import IntEnum
 
 from fluffle.aggregator.ledger.schema import has_table
 
@@ -21,6 +22,16 @@ _FAULTS = (
 )
 
 
+class End(IntEnum):
+    """How a stay has ended. It is stored in the column ``has_left``."""
+
+    #: Its leader has not seen it end.
+    OPEN = 0
+    LEFT = 1
+    #: The worker has vanished without a goodbye.
+    LOST = 2
+
+
 @dataclass(slots=True)
 class Stay:
     """The time from when one leader first heard a worker to when it last heard it."""
@@ -29,7 +40,7 @@ class Stay:
     epoch: int
     began_at: float
     heard_at: float
-    has_left: bool = False
+    end: End = End.OPEN
     slots: int = 1
     device: str = ""
 
@@ -62,7 +73,11 @@ def read_stays(db: sqlite3.Connection) -> list[Stay]:
     """Returns all stays, the earliest first."""
     if not has_table(db, "worker_stays"):
         return []
-    return [Stay(*row) for row in db.execute("SELECT * FROM worker_stays ORDER BY began_at")]
+    rows = db.execute("SELECT * FROM worker_stays ORDER BY began_at")
+    return [
+        Stay(worker, epoch, began, heard, End(end), *rest)
+        for worker, epoch, began, heard, end, *rest in rows
+    ]
 
 
 def read_faults(db: sqlite3.Connection) -> dict[str, Faults]:

@@ -8,12 +8,15 @@ delay the run.
 import os
 import socket
 import textwrap
+import threading
 import time
 from contextlib import suppress
 from heapq import nsmallest
 
 from fluffle.aggregator.coordinator.coordinator import Coordinator
 from fluffle.aggregator.ledger.client_rows import shown_name
+from fluffle.aggregator.ledger.facts.result import earlier_result
+from fluffle.aggregator.ledger.reader import LedgerReader
 from fluffle.aggregator.observers.base import Observer
 from fluffle.aggregator.observers.evaluator_watch import EvaluatorWatch
 from fluffle.aggregator.observers.presence import Presence
@@ -41,14 +44,23 @@ class StatusObserver(Observer):
     """Writes short summaries of the run's state (*snapshots*), which status displays read."""
 
     def __init__(
-        self, coordinator: Coordinator, presence: Presence, port: AggregatorPort, run: RunContext
+        self,
+        coordinator: Coordinator,
+        presence: Presence,
+        ledger: LedgerReader,
+        port: AggregatorPort,
+        run: RunContext,
     ) -> None:
         self._coordinator = coordinator
         self._presence = presence
+        self._ledger = ledger
         self._port = port
         self._run = run
         self._file = run.folder / LIVE
         self._due = time.monotonic() + EVERY_S
+        #: The snapshot in the file, and the lock for both.
+        self._written: RunStatus | None = None
+        self._writing = threading.RLock()
         #: Three observers that the leader must call, too.
         self.waits = WaitLog(coordinator, presence, run)
         self.evaluator = EvaluatorWatch(coordinator, presence, run.now)
@@ -61,17 +73,35 @@ class StatusObserver(Observer):
         self._due = time.monotonic() + EVERY_S
         takers = self._port.depths().get("assignments", (0, None))[1]
         has_pool = self._coordinator.experiment.task.clients > 0  # sites need no worker
-        self._presence.watch(takers, len(self._coordinator.turns.open) if has_pool else 0)
-        body = self.now().body()
-        self._port.show(body)
+        turns = len(self._coordinator.turns.open) if has_pool else 0
+        self._presence.watch(takers, turns, can_hear=not self._port.waits())
+        self._port.show(self._write(self.now()))
+
+    def report_outages(self, done: threading.Event) -> None:
+        """For a thread of its own, until ``done`` is set: keep the file fresh while the broker
+        cannot be used. The leader then waits inside a call, and would seem to hang.
+        """
+        while not done.wait(EVERY_S):
+            with self._writing:
+                if self._written is not None and (trouble := self._port.waits()):
+                    news = {"at": time.time(), "broker": trouble[:400], "depths": {}}
+                    self._write(self._written.model_copy(update=news))
+
+    def _write(self, status: RunStatus) -> bytes:
+        body = status.body()
         part = self._file.with_suffix(".tmp")
-        with suppress(OSError):  # the ledger reports a full disk
+        with self._writing, suppress(OSError):  # the ledger reports a full disk
+            self._written = status
             part.write_bytes(body)
             os.replace(part, self._file)
+        return body
 
     def end(self, how: str) -> None:
         """Publish the last summary, which says how the run ended, and delete ``live.json``."""
-        self._port.show(self.now().model_copy(update={"ended": how}).body())
+        news: dict[str, object] = {"ended": how}
+        if how == "finished" and (result := earlier_result(self._ledger)):
+            news["result_version"], news["result_metrics"] = result
+        self._port.show(self.now().model_copy(update=news).body())
         with suppress(OSError):
             self._file.unlink()
 
@@ -123,6 +153,7 @@ class StatusObserver(Observer):
             ],
             workers=presence.workers,
             pooled_workers=presence.pooled_workers,
+            lost_workers=presence.lately_lost(MAX_NAMED),
             slots=presence.slots,
             present=[
                 Participant.model_construct(

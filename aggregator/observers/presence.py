@@ -32,6 +32,10 @@ MAX_REMEMBERED = 10_000
 _TRANSFER_S = 30.0
 #: The broker's count of workers may be so many seconds old.
 _COUNTED_S = 6.0
+#: After an outage of the broker, workers have connected again within this time, in seconds.
+_RETURN_S = 20.0
+#: Displays name a lost worker for this time, in seconds.
+_LOST_SHOWN_S = 3600.0
 
 
 class Presence:
@@ -42,10 +46,15 @@ class Presence:
         clock: Callable[[], float],
         is_silent: Callable[[str, float], bool] = lambda *_: False,
         sites: Container[str] = (),
+        rests: Callable[[str, float], bool] = lambda *_: False,
+        on_lost: Callable[[str, float], None] = lambda *_: None,
     ) -> None:
         """clock: returns the time in seconds since an arbitrary moment.
-        is_silent: as ``Workers.is_silent``. sites: the names of those who take no turns.
+        is_silent, rests: as in ``Workers``. sites: the names of those who take no turns.
+        on_lost: called with a worker that has vanished, and the Unix time of its last message.
         """
+        self._rests = rests
+        self._on_lost = on_lost
         self._is_silent = is_silent
         self._sites = sites
         self._clock = clock
@@ -62,6 +71,13 @@ class Presence:
         self.failed_evaluations = FailedEvaluations()
         #: For each worker that cannot take part: the reason.
         self._unable: dict[str, str] = {}
+        #: Until they are heard again: the workers whose process has died, and those that have
+        #: vanished, each with the time at which this was noticed.
+        self._ended: set[str] = set()
+        self._lost: dict[str, float] = {}
+        self._watched_at = clock()
+        #: Until then, a worker's silence says nothing.
+        self._excused_until = -math.inf
         #: The workers that have stood by.
         self._on_standby: set[str] = set()
         #: For each present worker that has named it: the device on which it trains.
@@ -98,10 +114,12 @@ class Presence:
         found = {
             name: slots
             for name, slots in self._slots.copy().items()
-            if not (self._is_silent(name, now) or self.health.is_silent(name, now))
+            if name not in self._lost
+            and not (self._is_silent(name, now) or self.health.is_silent(name, now))
         }
         # A killed worker says nothing, but the broker counts it no longer.
-        pooled = sorted((n for n in found if n not in self._sites), key=lambda n: -heard.get(n, 0))
+        pooled = [name for name in found if name not in self._sites and not self._rests(name, now)]
+        pooled.sort(key=lambda name: -heard.get(name, 0))
         for name in () if self.takers is None else pooled[self.takers :]:
             if now - heard.get(name, now) > _COUNTED_S:
                 del found[name]
@@ -113,6 +131,11 @@ class Presence:
         """
         newest = islice(reversed(self._present().items()), most)
         return [(name, slots, self.last_heard.get(name, 0.0)) for name, slots in newest]
+
+    def lately_lost(self, most: int) -> list[str]:
+        """Returns the workers that have vanished without a goodbye, the last one first."""
+        since = self._clock() - _LOST_SHOWN_S
+        return [name for name, at in islice(reversed(self._lost.items()), most) if at > since]
 
     def trainers(self, issued: Mapping[str, float]) -> dict[str, str]:
         """Returns for these clients the present workers that have reported to train them.
@@ -141,8 +164,22 @@ class Presence:
     def answered(self, worker: str) -> None:
         """Record that a pooled worker has answered a turn."""
         if worker in self._slots and worker not in self._sites:
-            self._heard[worker] = self._clock()
+            self._is_there(worker)
             self.last_heard[worker] = time.time()
+
+    def add_plain_client(self, site: str) -> None:
+        """Count a site that answers, although it has never said that it has joined."""
+        self._slots.setdefault(site, 1)
+
+    def crashed(self, worker: str) -> None:
+        """Record that a worker's process has died. Its next one may already have joined."""
+        if worker in self._slots:
+            self._ended.add(worker)
+
+    def _is_there(self, worker: str) -> None:
+        self._heard[worker] = self._clock()
+        self._ended.discard(worker)
+        self._lost.pop(worker, None)
 
     def hear(
         self, event: Event, device: str = "", progress: TransferProgress | None = None
@@ -165,6 +202,7 @@ class Presence:
         elif event.kind == "left":
             self.trained_on.pop(event.worker, None)
             self._heard.pop(event.worker, None)
+            self._lost.pop(event.worker, None)
             if self._slots.pop(event.worker, None) is not None and not event.reason:
                 self._tell(f"worker {event.worker} left")
             elif event.reason and len(self._on_standby) < MAX_REMEMBERED:
@@ -175,7 +213,7 @@ class Presence:
             slots = event.slots or 1
             before = self._slots.pop(event.worker, None)
             self._slots[event.worker] = slots
-            self._heard[event.worker] = self._clock()
+            self._is_there(event.worker)
             if device:
                 self.trained_on[event.worker] = device
             if progress:
@@ -191,13 +229,15 @@ class Presence:
                 noun = "slots" if slots > 1 else "slot"
                 self._tell(f"worker {event.worker} joined ({slots} {noun})")
 
-    def watch(self, takers: int | None, turns: int = 0) -> None:
-        """Log once if no worker is connected, or if workers receive turns but send nothing.
+    def watch(self, takers: int | None, turns: int = 0, can_hear: bool = True) -> None:
+        """Find the workers that have vanished. Log once if no worker is connected, or if workers
+        receive turns but send nothing.
 
         takers: the number of workers that receive turns, according to the broker; None if unknown.
-        turns: the number of open turns.
+        turns: the number of open turns. can_hear: False while the broker cannot be used.
         """
         self.takers = takers
+        self._find_lost(can_hear)
         if self._lasts("nobody connected", takers == 0 and turns > 0):
             _log.warning(
                 "no worker is connected, and %s. Start a worker with: fluffle worker. "
@@ -210,6 +250,20 @@ class Presence:
                 "model can take this long. Otherwise, read the workers' logs",
                 SILENT_S,
             )
+
+    def _find_lost(self, can_hear: bool) -> None:
+        now = self._clock()
+        # A leader that has been held up has not yet read what has arrived meanwhile.
+        if not can_hear or now - self._watched_at > _COUNTED_S:
+            self._excused_until = now + _RETURN_S
+        self._watched_at = now
+        if now < self._excused_until:
+            return
+        present = self._present().keys() - self._ended
+        for name in sorted(self._slots.keys() - present - self._lost.keys()):
+            if name not in self._sites and now - self._heard[name] > _COUNTED_S:
+                self._lost[name] = now
+                self._on_lost(name, self.last_heard.get(name, 0.0))
 
     def _lasts(self, problem: str, exists: bool) -> bool:
         """Returns True once for each problem that has existed for ``SILENT_S`` seconds."""

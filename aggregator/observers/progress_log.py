@@ -10,6 +10,8 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from fluffle.aggregator.coordinator.effects import Effect, Finish, MakeVersion
+from fluffle.aggregator.ledger.facts.result import earlier_result
+from fluffle.aggregator.ledger.reader import LedgerReader
 from fluffle.aggregator.observers.base import Observer
 from fluffle.aggregator.strategies.base import State
 from fluffle.aggregator.strategies.evaluation_score import decision_metrics
@@ -26,9 +28,12 @@ _EVERY_S = 1.0
 class ProgressLog(Observer):
     """Logs the beginning of the run, each version, and the end."""
 
-    def __init__(self, coordinator: Coordinator, clock: Callable[[], float]) -> None:
+    def __init__(
+        self, coordinator: Coordinator, ledger: LedgerReader, clock: Callable[[], float]
+    ) -> None:
         """clock: returns the run's present time, as the coordinator gets it."""
         self._coordinator = coordinator
+        self._ledger = ledger
         self._clock = clock
         self._last = clock() - _EVERY_S
         self._left_out = 0
@@ -47,7 +52,9 @@ class ProgressLog(Observer):
         if isinstance(effect, Finish):
             elapsed_s = self._coordinator.elapsed_s(self._clock())
             at = f"version {self._coordinator.version} after {elapsed_s:.1f} s"
-            log.info(f"{effect.status} at {at}; {self._counted()}; {effect.detail}")
+            result = earlier_result(self._ledger)
+            figures = self._counted() if result is None else f"the result is version {result[0]}"
+            log.info(f"{effect.status} at {at}; {figures}; {effect.detail}")
         elif isinstance(effect, MakeVersion):
             if effect.version == 0:
                 self._say_memory(effect.state)

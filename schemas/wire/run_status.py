@@ -116,11 +116,16 @@ class RunStatus(_Part):
     present: Annotated[list[Participant], Field(max_length=MAX_NAMED)]
     #: How many of ``workers`` take turns, and are no sites.
     pooled_workers: Count = 0
+    #: The workers that have lately vanished without a goodbye, the last one first.
+    lost_workers: Annotated[list[_Text], Field(max_length=MAX_NAMED)] = Field(default_factory=list)
     #: The last evaluation.
     evaluated_version: Count | None = None
     metrics: Metrics = Field(default_factory=dict)
     #: That version, if its loss is not finite.
     diverged_at: Count | None = None
+    #: If the run has finished with an earlier version than its last: this version, and its metrics.
+    result_version: Count | None = None
+    result_metrics: Metrics = Field(default_factory=dict)
     #: ``experiment.best_by``; empty if it is not set.
     best_by: _Text = ""
     #: The queues of the federation, as last seen by the leader.

@@ -9,6 +9,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -234,6 +235,38 @@ def test_the_page_follows_workers_the_evaluator_and_aggregators_as_they_die(
 
 
 @pytest.mark.rabbitmq
+def test_two_killed_workers_are_named_at_the_top_and_held_no_longer(
+    start: Start, browser: Browser, rabbitmq: Node, federation: str, tmp_path: Path
+) -> None:
+    folder = tmp_path / "run"
+    where = ("--broker", rabbitmq.url, "--federation", federation)
+    unmeasured = ("--set", "evaluation.every_updates=0")
+    watch = start("watch", folder, "--port", 0)
+    experiment = experiment_of(tmp_path, "Stuck")
+    aggregator = start("aggregator", experiment, *where, *unmeasured, "--out", folder)
+    task = ("--task", f"{tmp_path / 'clouds.py'}:Stuck", "--slots", 1)
+    team = {name: start("worker", *where, *task, "--name", name) for name in ("a", "b", "c")}
+
+    def machines() -> dict[str, dict[str, Any]]:
+        return {row["machine"]: row for row in folder_status(folder)["machines"]}
+
+    browser.open(served(watch))
+    wait_for_version(folder, 1, aggregator, *team.values())
+    wait_until(lambda: sum(row["updates"] > 0 for row in machines().values()) == 3, aggregator)
+    team["a"].kill()
+    team["b"].kill()
+    wait_until(lambda: "The workers a and b are gone" in notices(browser), watch, aggregator)
+    assert "The workers a and b are gone" in folder_status(folder)["lost_workers"]
+    wait_for_version(folder, version(folder) + 2, aggregator, team["c"])
+    before = machines()
+    wait_until(lambda: machines()["c"]["hours"] > before["c"]["hours"], aggregator)
+    assert all(machines()[name]["hours"] == before[name]["hours"] for name in "ab")
+    faults = "#machines td[data-heading=faults]"
+    wait_until(lambda: texts(browser, faults) == ["1", "1", "0"], watch)
+    assert browser.console() == []
+
+
+@pytest.mark.rabbitmq
 @pytest.mark.nightly
 def test_a_frozen_leader_is_silent_until_a_standby_takes_over(
     start: Start, browser: Browser, rabbitmq: Node, federation: str, tmp_path: Path
@@ -371,7 +404,7 @@ def test_an_endless_run_rests_calmly_and_names_a_site_that_keeps_an_older_versio
     )
     assert "shop-1 still uses version 0" in notices(browser)
     cells = ["shop-0", "1,200", "–", "0", "–", "7"]
-    wait_until(lambda: run.settle() or texts(browser, "#health td") == cells, watch)
+    wait_until(lambda: run.settle() or texts(browser, "#site-health td") == cells, watch)
     assert " left" not in seen(browser)
     check_fits(browser)
     run.append("shop-0", 5000, -SLOPES)

@@ -96,6 +96,25 @@ def test_a_worker_is_held_until_it_leaves_or_vanishes_or_the_run_ends(run: Scrip
     assert run.seconds() == {"stays": 990, "leaves": 940, "vanishes": 190}
 
 
+def test_a_lost_worker_has_one_fault_and_no_further_time_unless_it_was_never_away(
+    run: Scripted,
+) -> None:
+    run.hear(0, "idle", "crashes", "mistaken", "returns")
+    run.log.failed("crashes", "0", "killed")
+    run.now_s = 30
+    for worker in ("idle", "crashes", "mistaken", "returns"):
+        run.log.lost(worker, START + 20)
+    run.hear(50, "mistaken")
+    run.version(60, "mistaken")
+    assert run.seconds() == {"idle": 20, "crashes": 20, "mistaken": 60, "returns": 20}
+    run.hear(500, "returns", "mistaken")
+    run.version(510, "returns")
+    assert run.seconds()["returns"] == 30
+    faults = {name: row["failures"] for name, row in run.rows().items()}
+    assert faults == {"idle": 1, "crashes": 1, "mistaken": 0, "returns": 1}
+    assert "has vanished" in run.rows()["idle"]["error"]
+
+
 def test_the_time_between_leaving_and_joining_is_not_held(run: Scripted) -> None:
     run.hear(0, "a")
     run.now_s = 100

@@ -1,5 +1,7 @@
 """Each site's metrics, and the site that is far from the others, wherever a run is shown."""
 
+import json
+import time
 from pathlib import Path
 
 import pytest
@@ -8,7 +10,9 @@ from prometheus_client import generate_latest
 from fluffle.monitor.live.run_snapshot import RunReading
 from fluffle.monitor.prometheus import AggregatorMetrics, new_registry
 from fluffle.report.page import write_report
+from fluffle.schemas.wire.run_status import LIVE
 from tests.aggregator.scripted_sites import SiteFederation
+from tests.integration.processes import wait_until
 from tests.stored.commands import fluffle
 
 FAR = "version 3 has accuracy 47.00% at this site, but 92.00% at the other sites"
@@ -35,6 +39,28 @@ def test_status_has_a_row_for_each_site_and_names_the_far_one(run: SiteFederatio
     assert "north 3 100 93.00% 0.07 south 3 100 47.00% 0.53" in words
     assert "quiet not shared – – – mean of sites 77.00% 0.23" in words
     assert f"south: {FAR}" in words
+
+
+def test_status_counts_plain_clients_until_they_fall_silent(tmp_path: Path) -> None:
+    run = SiteFederation(tmp_path / "run", ["north", "south"], aggregation={"quorum": 1})
+
+    def status() -> str:
+        began = time.time()
+        wait_until(lambda: run.settle() or written_at(run.folder) > began)
+        return " ".join(fluffle("status", run.folder)[1].split())
+
+    for site in ("north", "south"):
+        run.train(site)
+    assert "connected 2 sites" in (said := status())
+    assert "No site is connected" not in said
+    for _ in range(3):
+        run.now += 3600
+        run.train("north")
+    assert run.service.presence.workers == 1
+
+
+def written_at(folder: Path) -> float:
+    return json.loads((folder / LIVE).read_bytes())["at"] if (folder / LIVE).exists() else 0.0
 
 
 def test_the_mean_in_the_table_leaves_out_an_outdated_result(run: SiteFederation) -> None:

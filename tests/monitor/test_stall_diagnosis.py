@@ -30,7 +30,7 @@ AT_WORK = Participant(name="far", slots=1, heard_at=0.0)
             {"in_flight": None, "turns": [], "phase": "initialising"},
             "An evaluator or a site without a policy must make",
         ),
-        ({"broker": "the broker has no memory left"}, "the broker has no memory left"),
+        ({"broker": "the broker has no memory left"}, "The aggregator waits for RabbitMQ: the"),
         ({"failed_in_a_row": 2, "failure": "KeyError"}, ""),
         ({"failed_in_a_row": 3, "failure": "KeyError"}, "The last 3 trainings have failed"),
         ({"in_flight": None, "pause_s": 200.0, "longest_pause_s": 90.0}, ""),

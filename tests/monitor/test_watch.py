@@ -16,9 +16,6 @@ from typer.testing import CliRunner
 
 from fluffle.aggregator.ledger import reader
 from fluffle.aggregator.ledger.writer import Ledger
-from fluffle.aggregator.observers.live_status import StatusObserver
-from fluffle.aggregator.observers.presence import Presence
-from fluffle.aggregator.run_context import RunContext
 from fluffle.broker import Envelope
 from fluffle.commands.app import app
 from fluffle.monitor.live.broker_reader import BrokerReader
@@ -64,6 +61,7 @@ def test_a_run_is_told_as_its_ledger_has_it(tmp_path: Path) -> None:
     assert run["rejected"] == [["late", 2], ["too stale", 1]]
     assert run["staleness"] == [3, 2]
     assert run["curves"][0] == {
+        "shown": [2, 20.0, 0.75],
         "name": "accuracy",
         "points": [[0, 1.0, 0.125], [1, 10.0, 0.5], [2, 20.0, 0.75]],
     }
@@ -130,10 +128,8 @@ def test_the_last_versions_test_examples_are_shown_to_who_has_watched(tmp_path: 
 def shown(folder: Path) -> RunStatus:
     """What the aggregator of a new run in this folder shows to onlookers."""
     led = Federation(folder)
-    assert led.service.coordinator is not None
-    assert led.service.presence is not None
-    run = RunContext(led.experiment, folder)
-    return StatusObserver(led.service.coordinator, led.service.presence, led.port, run).now()
+    assert led.service.leader is not None
+    return led.service.leader.status.now()
 
 
 def test_an_onlooker_hears_of_the_last_versions_test_examples(tmp_path: Path) -> None:
@@ -347,7 +343,6 @@ def test_a_turn_keeps_its_age_when_its_time_begins_again(tmp_path: Path) -> None
     first, *_ = coordinator.turns.open.values()
     run.now += 28
     coordinator.turns.prolong(first, run.now)
-    context = RunContext(run.experiment, run.folder, now=lambda: run.now)
-    turns = StatusObserver(coordinator, Presence(context.now), run.port, context).now().turns
+    turns = run.service.leader.status.now().turns
     assert {turn.for_s for turn in turns} == {28}
     run.die()

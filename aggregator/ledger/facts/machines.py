@@ -15,7 +15,7 @@ from typing import Any
 from fluffle.aggregator.coordinator.effects import NO_WORKER
 from fluffle.aggregator.ledger.facts.worker_totals import WorkerTotals
 from fluffle.aggregator.ledger.host_rentals import read_rentals
-from fluffle.aggregator.ledger.machine_records import Stay
+from fluffle.aggregator.ledger.machine_records import End, Faults, Stay
 from fluffle.aggregator.ledger.reader import LedgerReader
 from fluffle.schemas.codec import one_line
 
@@ -30,6 +30,7 @@ _HEARD_S = 90.0
 _RESTART_S = 900.0
 #: The workers that ``fluffle run`` starts on its own machine. They end with their aggregator.
 _LOCAL = re.compile(r"worker-\d+")
+_LOST = "the worker has vanished. It was killed, or its machine went down or was cut off"
 
 
 @dataclass
@@ -104,7 +105,7 @@ def machines(ledger: LedgerReader, work: Mapping[str, WorkerTotals]) -> list[Mac
 
     stays = defaultdict(list)
     for stay in ledger.worker_stays():
-        if stay.has_left and not stay.slots:  # the worker has only stood by
+        if stay.end and not stay.slots:  # the worker has only stood by
             continue
         stays[stay.worker].append(stay)
         machine = machine_of(stay.worker)
@@ -119,13 +120,23 @@ def machines(ledger: LedgerReader, work: Mapping[str, WorkerTotals]) -> list[Mac
         if worker != NO_WORKER:
             machine_of(worker).failures += int(times)
     recorded: Counter[str] = Counter()
-    for worker, faults in ledger.worker_faults().items():
+    for worker, faults in _own_faults(ledger, stays).items():
         machine = machine_of(worker)
         recorded[machine.name] += faults.times
         # The host and the ledger may both have counted a crash.
         machine.own_failures = max(machine.own_failures, recorded[machine.name])
         machine.error = faults.reason
     return _ranked(of_worker)
+
+
+def _own_faults(ledger: LedgerReader, stays: Mapping[str, Sequence[Stay]]) -> dict[str, Faults]:
+    """A worker that dies between two turns reports no crash, so only its loss tells."""
+    found = ledger.worker_faults()
+    for worker, its_stays in stays.items():
+        if losses := sum(stay.end == End.LOST for stay in its_stays):
+            faults = found.setdefault(worker, Faults(worker, reason=_LOST))
+            faults.times = max(faults.times, losses)
+    return found
 
 
 def machines_of_sweep(folder: Path) -> list[Machine]:
@@ -187,14 +198,14 @@ def _presence(stays: Sequence[Stay], work: WorkerTotals, ends: Mapping[int, floa
     spans = [(a.began_at, a.made_at) for epoch, a in work.by_epoch.items() if epoch not in logged]
     for stay in stays:
         until = stay.heard_at
-        if not stay.has_left:
+        if not stay.end:
             if stay.epoch in work.by_epoch:  # a worker of an earlier release is seldom heard
                 until = max(until, work.by_epoch[stay.epoch].trained_at)
             if ends[stay.epoch] - until <= _HEARD_S:
                 until = ends[stay.epoch]
         spans.append((stay.began_at, until))
     for stay, later in pairwise(stays):
-        has_waited = not stay.has_left and later.began_at - ends[stay.epoch] <= _RESTART_S
+        has_waited = not stay.end and later.began_at - ends[stay.epoch] <= _RESTART_S
         if has_waited and not _LOCAL.fullmatch(stay.worker):
             spans.append((stay.began_at, later.began_at))
     return spans

@@ -62,6 +62,15 @@ def result_evaluation(ledger: LedgerReader) -> tuple[int | None, Metrics]:
     return (version, later | metrics) if worker or later else totals.newest_evaluation(ledger)
 
 
+def earlier_result(ledger: LedgerReader) -> tuple[int, Metrics] | None:
+    """Returns the result's version and metrics; None if the result is the newest version."""
+    version = result_version(ledger)
+    if version == ledger.latest_version():
+        return None
+    evaluated, metrics = result_evaluation(ledger)
+    return version, metrics if evaluated == version else {}
+
+
 def lacks_test(ledger: LedgerReader) -> bool:
     """Returns whether an evaluator has measured this finished run, but not its result on the test
     examples.

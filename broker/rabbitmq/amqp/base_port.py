@@ -14,7 +14,7 @@ import pika
 
 from fluffle.broker.errors import Closed
 from fluffle.broker.rabbitmq.amqp.broker_url import parameters_of, secrets_of, split_cluster_url
-from fluffle.broker.rabbitmq.amqp.connection import Link
+from fluffle.broker.rabbitmq.amqp.connection import BLOCKED, Link
 from fluffle.broker.rabbitmq.amqp.credentials import Credentials, Refusals
 from fluffle.broker.rabbitmq.amqp.token_renewal import TokenRenewal
 from fluffle.broker.topology import Topology
@@ -105,8 +105,10 @@ class Port:
 
     def waits(self) -> str:
         """Why the broker cannot be used at the moment; empty if it can. For any thread."""
-        away = [link.title for link in (self._consuming, self._publishing) if not link.is_up]
-        return f"no connection to the broker: {', '.join(away)}" if away else ""
+        links = self._consuming, self._publishing
+        if away := next((link for link in links if not link.is_up), None):
+            return f"there is no connection to the broker at {away.where}"
+        return BLOCKED if any(link.is_blocked for link in links) else ""
 
     def close(self) -> None:
         """End the connections. The broker delivers unacked messages again. May be called twice."""

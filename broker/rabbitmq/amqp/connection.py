@@ -49,6 +49,7 @@ _NEXT_HOST_S = 0.1
 HOLDS_S = 5.0
 #: After a refusal, how often to check whether a file with a secret has changed, in seconds.
 _LOOK_S = 2.0
+BLOCKED = "the broker has no memory or disk space left, so it accepts no messages"
 
 
 class Backoff:
@@ -129,6 +130,8 @@ class Link:
         self._refusal: Exception | None = None
         self._last_error = ""
         self._closing = False
+        #: Whether the broker has stopped reading from the present connection.
+        self.is_blocked = False
         self._lock = threading.Lock()  # protects call() against the end of the loop
         self._loop_lives = True
 
@@ -315,6 +318,7 @@ class Link:
 
     def _on_connection_lost(self, _connection: object, error: BaseException) -> None:
         self.connection = None
+        self.is_blocked = False
         refusal = channel_limit_error(error, self.where, self.parameters.credentials)
         if self._closing:
             self._loop.stop()
@@ -344,8 +348,9 @@ class Link:
         return backoff.next()
 
     def _blocked(self, blocked: bool, _connection: object, _frame: object) -> None:
+        self.is_blocked = blocked
         if blocked:
-            self.warn("the broker has no memory or disk space left, so it accepts no messages")
+            self.warn(BLOCKED)
         else:
             self.inform("the broker accepts messages again")
 

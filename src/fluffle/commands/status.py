@@ -108,7 +108,9 @@ def folder_status(folder: Path) -> dict[str, Any]:
         )
         or why_no_progress(life)
         or why_rejected(now.counted, now.rejected),
-        "missing_evaluator": live.missing_evaluator if live else "",
+        **_present_in(live),
+        "result_version": now.result_version,
+        "evaluated_version": now.evaluated_version,
         "evaluation_warnings": unmeasured,
         "of_versions": now.experiment.experiment.versions,
         "made_at": now.made_at,
@@ -121,7 +123,6 @@ def folder_status(folder: Path) -> dict[str, Any]:
         "metrics": metrics,
         "privacy": privacy,
         "trained_on": training_devices(folder),
-        "transfers": live.transfers if live else {},
         "machines": machines["machines"],
         "slow_link": machines["slow_link"] or (live.slow_link if live else ""),
         "best_version": best[0] if best else None,
@@ -132,12 +133,20 @@ def folder_status(folder: Path) -> dict[str, Any]:
             asdict(site) | {"seen_at": max(site.seen_at or 0.0, heard.get(site.name, 0.0)) or None}
             for site in now.sites
         ],
-        "health": _health_in(live),
     }
 
 
-def _health_in(live: RunStatus | None) -> dict[str, dict[str, Any]]:
-    return {site: one.model_dump() for site, one in live.health.items()} if live else {}
+def _present_in(live: RunStatus | None) -> dict[str, Any]:
+    """Returns what only a leader at work can tell."""
+    from fluffle.monitor.stall_diagnosis import connected_text, lost_workers_text
+
+    return {
+        "connected": connected_text(live),
+        "lost_workers": lost_workers_text(live),
+        "missing_evaluator": live.missing_evaluator if live else "",
+        "transfers": live.transfers if live else {},
+        "health": {site: one.model_dump() for site, one in live.health.items()} if live else {},
+    }
 
 
 def _sizes_in(folder: Path) -> list[int]:
@@ -185,12 +194,10 @@ def broker_status(url: str, federation: str) -> dict[str, Any]:
             "of_versions": live.of_versions,
             "at": live.at,
             "trained_on": sorted({worker.trained_on for worker in live.present} - {""}),
-            "transfers": present.transfers if present else {},
             "slow_link": live.slow_link,
             "waits": why_no_progress(life),
-            "missing_evaluator": present.missing_evaluator if present else "",
             "failed_evaluations": live.failed_evaluations,
-            "health": _health_in(present),
+            **_present_in(present),
         },
     }
 
@@ -218,6 +225,7 @@ def _print_run(console: Console, run: dict[str, Any]) -> None:
     from fluffle.aggregator.ledger.facts.sites import Site
     from fluffle.monitor.machine_table import machine_warnings, print_machines
     from fluffle.monitor.participation_warnings import failed_client_rows, small_version_rows
+    from fluffle.monitor.result_rows import version_rows
     from fluffle.monitor.site_table import site_alerts
     from fluffle.monitor.stall_diagnosis import rejected_text
     from fluffle.monitor.terminal_display import (
@@ -232,9 +240,12 @@ def _print_run(console: Console, run: dict[str, Any]) -> None:
 
     rejected = rejected_text(run["updates_rejected"])
     version = version_text(run["versions"], run["of_versions"])
+    result = version_rows(run["versions"], run["result_version"], run["evaluated_version"])
     lines = [
         ("run", f"{run['run_id']}: {status_text(run)}"),
         ("waits", run["waits"] or None),
+        ("connected", run["connected"] or None),
+        ("workers", run["lost_workers"] or None),
         *[("evaluation", text) for text in run["evaluation_warnings"]],
         ("evaluator", run["missing_evaluator"] or None),
         ("version", f"{version}, made {_ago(run['made_at'])}"),
@@ -246,6 +257,7 @@ def _print_run(console: Console, run: dict[str, Any]) -> None:
         *failed_client_rows(run["failed_clients"]),
         ("trained on", ", ".join(run["trained_on"]) or None),
         ("disk", f"{human_bytes(run['folder_bytes'])}, {human_bytes(run['free_bytes'])} free"),
+        *(result if run["status"] == "finished" else []),
         *[(name, metric_text(name, value)) for name, value in run["metrics"].items()],
         ("best", None if run["best_version"] is None else f"version {run['best_version']}"),
         *privacy_rows(run["privacy"]),
@@ -315,6 +327,8 @@ def _print_broker(console: Console, broker: dict[str, Any]) -> None:
     if live:
         state.append(("run", f"{live['run_id']}: {live['lapse'] or live['status']}"))
         state += [("waits", live["waits"])] if live["waits"] else []
+        state.append(("connected", live["connected"] or None))
+        state.append(("workers", live["lost_workers"] or None))
         state.append(("evaluation", live["failed_evaluations"] or None))
         state.append(("evaluator", live["missing_evaluator"] or None))
         where = version_text(live["version"], live["of_versions"])

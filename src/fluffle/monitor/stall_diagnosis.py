@@ -32,6 +32,10 @@ _WITHOUT_LEADER = {
         "hangs, or needs long for one step."
     ),
 }
+#: For readers who hear the aggregator only through the broker.
+_OR_BLOCKED = "Or RabbitMQ has no memory or disk space left, and passes on no messages."
+#: A sentence names at most so many workers.
+_NAMED = 5
 _REMEDIES = {
     "fold": "adding up updates. Use a faster CPU, a simpler strategy, or fewer workers",
     "commit": "storing versions. Use a faster disk, or more updates for each version",
@@ -61,7 +65,7 @@ def why_nobody_leads(life: Life) -> str:
     since = time.strftime("%Y-%m-%d %H:%M:%S %Z", time.localtime(life.heard_at))
     cause = _WITHOUT_LEADER[life.word].format(since)
     if life.lapse == "silent":
-        return cause
+        return cause if life.leader else f"{cause} {_OR_BLOCKED}"
     if life.leader is None or not (command := resume_command_of(life)):
         return f"{cause} To continue the run, start it again with the same command or call."
     host = printable(life.leader.host, 100)
@@ -96,8 +100,13 @@ def why_it_waits(live: RunStatus) -> str:
 
     live: the last state of the run that its leader has published.
     """
-    if live.broker or live.ended or live.phase == "done":
-        return live.broker
+    if live.broker:
+        return (
+            f"The aggregator waits for RabbitMQ: {live.broker}. The run goes on by itself when "
+            "the broker works again."
+        )
+    if live.ended or live.phase == "done":
+        return ""
     if live.in_flight is None and live.phase == "initialising":
         return (
             "An evaluator or a site without a policy must make the weights of version 0, and the "
@@ -110,6 +119,29 @@ def why_it_waits(live: RunStatus) -> str:
         return f"{HELD if live.is_held else RESTS} {live.missing_sites}".strip()
     trouble = _why_no_worker(live) or _why_failing(live) or _why_busy(live) or _why_silent(live)
     return f"{trouble} {live.missing_sites}".strip()
+
+
+def lost_workers_text(live: RunStatus | None) -> str:
+    """Returns which workers have lately vanished; "" if none has, or if nobody leads."""
+    if live is None or not live.lost_workers:
+        return ""
+    names = sorted(printable(name, 80) for name in live.lost_workers[:_NAMED])
+    *first, last = names + ["others"] * (len(live.lost_workers) > _NAMED)
+    who = f"workers {', '.join(first)} and {last} are" if first else f"worker {last} is"
+    return (
+        f"The {who} gone without a goodbye. A process was killed (kill -9, or full memory), or a "
+        "machine went down or was cut off."
+    )
+
+
+def connected_text(live: RunStatus | None) -> str:
+    """Returns how many workers and sites are there; "" if that is unknown."""
+    if live is None or live.virtual or live.broker:
+        return ""
+    sites = live.workers - live.pooled_workers
+    has_pool = live.in_flight is not None
+    counts = [(live.pooled_workers, "worker", has_pool), (sites, "site", sites or not has_pool)]
+    return ", ".join(f"{n} {noun}{'s' * (n != 1)}" for n, noun, is_shown in counts if is_shown)
 
 
 def _why_no_worker(live: RunStatus) -> str:

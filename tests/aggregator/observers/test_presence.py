@@ -70,6 +70,32 @@ def test_a_worker_that_the_broker_counts_no_longer_is_gone_and_trains_nobody() -
     assert presence.trainers(turns) == {}
 
 
+@pytest.mark.parametrize(
+    ("takers", "can_hear", "wanted"),
+    [(1, True, ["crashed", "killed"]), (9, True, ["crashed"]), (0, False, [])],
+)
+def test_only_a_worker_whose_silence_has_no_other_cause_is_lost(takers, can_hear, wanted) -> None:
+    now, lost = 0, []
+    presence = Presence(
+        lambda: now,
+        sites={"lab"},
+        rests=lambda name, _: name == "rests",
+        on_lost=lambda name, _: lost.append(name),
+    )
+    for name in ("lab", "rests", "leaves", "killed", "crashed", "alive"):
+        presence.hear(joined(name))
+    presence.hear(left("leaves"))
+    presence.crashed("crashed")
+    for now in range(30):  # noqa: B007 read by the clock
+        presence.answered("alive")
+        presence.watch(takers, can_hear=can_hear)
+    assert lost == sorted(presence.lately_lost(9)) == wanted
+    presence.hear(joined("crashed"))
+    assert "crashed" not in presence.lately_lost(9)
+    now = 86_400
+    assert presence.lately_lost(9) == []
+
+
 def test_turns_without_a_worker_are_reported_once(said: list[str]) -> None:
     # Given turns that no worker takes, for a minute and longer
     now = 0.0

@@ -92,12 +92,15 @@ class BrokerReader:
                 "run_id": "",
                 "curves": [],
                 "diverged_at": None,
+                "result_version": None,
             }
             if live is not None:
                 found |= live.model_dump(
-                    include={"version", "of_versions", "run_id", "diverged_at"}
+                    include={"version", "of_versions", "run_id", "diverged_at", "result_version"}
                 )
-                found["curves"] = curves_of(self._points, live.best_by, live.diverged_at)
+                version = live.result_version
+                result = None if version is None else (version, live.result_metrics)
+                found["curves"] = curves_of(self._points, live.best_by, live.diverged_at, result)
                 found |= {"last": live.model_dump(include=_LASTING), **self._present(live)}
             found["notices"] += [["warn", line] for line in said if line]
             return found

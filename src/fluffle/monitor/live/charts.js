@@ -96,12 +96,12 @@ const finite = points => points.filter(point => point[VALUE] !== null);
 // owners: [{label, curves}], such as runs or sites. Each has a curve in the chart of this metric.
 const metricChart = (name, title, owners, along) => (width, height) => {
   const series = owners.map(({label, curves}, index) =>
-    ({label, index, points: curves.find(curve => curve.name === name)?.points ?? []}));
-  const seen = series.flatMap(one => finite(one.points));
+    ({label, index, points: [], ...curves.find(curve => curve.name === name)}));
+  const all = series.flatMap(({points, shown}) => shown ? [...points, shown] : points), seen = finite(all);
   if (!seen.length) return blank(title, 'not finite')(width);
   const [made, svg] = figure(title, '', width, height);
   const range = (points, place) => [Math.min, Math.max].map(end => end(...points.map(point => point[place])));
-  const [low, high] = range(seen, VALUE), [first, last] = range(series.flatMap(one => one.points), along.place);
+  const [low, high] = range(seen, VALUE), [first, last] = range(all, along.place);
   // A flat curve gets some room, so that its axis does not show rounding errors.
   const room = high - low > Math.abs(high) / 1000 ? 0 : Math.abs(high) / 100 || 1;
   const ticks = roundTicks(low >= 0 ? Math.max(0, low - room) : low - room, high + room, height / 45);
@@ -125,7 +125,7 @@ function pathOf(points, x, y) {
   return path;
 }
 
-// Marks the point of each curve that is nearest to the pointer, or else its newest point.
+// Marks the point of each curve that is nearest to the pointer, or else the one that stands for its run.
 function showValues(name, title, made, series, x, y) {
   const svg = made.querySelector('svg'), note = made.querySelector('figcaption span');
   const marks = drawn('g', {}), legend = element('ul', '', 'legend');
@@ -133,9 +133,9 @@ function showValues(name, title, made, series, x, y) {
   if (series.length > 1 || series[0].label) made.append(legend);
 
   function mark() {
-    const place = pointer?.title === title ? pointer.x : svg.viewBox.baseVal.width;
-    const nearer = (best, point) => Math.abs(x(point) - place) <= Math.abs(x(best) - place) ? point : best;
-    const marked = series.filter(one => one.points.length).map(one => ({...one, point: one.points.reduce(nearer)}));
+    const nearer = (best, point) => Math.abs(x(point) - pointer.x) <= Math.abs(x(best) - pointer.x) ? point : best;
+    const pointOf = ({points, shown}) => pointer?.title === title ? points.reduce(nearer) : shown ?? points.at(-1);
+    const marked = series.filter(one => one.points.length).map(one => ({...one, point: pointOf(one)}));
     const text = ({point}) => `${metric(name, point[VALUE])} in version ${count(point[VERSION])}`;
     marks.replaceChildren(...marked.map(({point, index}) => point[VALUE] === null ? cross(x(point), TOP) :
       drawn('circle', {class: `dot ${look(index)}`, cx: x(point), cy: y(point[VALUE]), r: 4.5})));

@@ -38,11 +38,14 @@ function span(seconds) {
 
 // Metrics have the same format as in the terminal: see metric_text in schemas/metrics/criterion.py.
 const isShare = name => /^(validation_|personal_|global_)*accuracy$/.test(name);
+// Python rounds a tie to the even digit, and toFixed does not. A text gives the format all digits of the number.
+const roundedTo = (digits, value) =>
+  new Intl.NumberFormat('en', {...digits, roundingMode: 'halfEven', useGrouping: false}).format(value.toExponential(60));
 function metric(name, value) {
   if (value === undefined) return '–';
   if (value === null) return 'not finite';
-  if (isShare(name)) return `${(value * 100).toFixed(2)}%`;
-  const rounded = Number(value.toPrecision(4)), size = Math.abs(rounded);
+  if (isShare(name)) return `${roundedTo({minimumFractionDigits: 2, maximumFractionDigits: 2}, value * 100)}%`;
+  const rounded = Number(roundedTo({maximumSignificantDigits: 4}, value)), size = Math.abs(rounded);
   return size && (size < 1e-4 || size >= 1e4) ? rounded.toExponential().replace(/(?<=e.)(\d)$/, '0$1') : String(rounded);
 }
 
@@ -133,15 +136,15 @@ function versionTile({version, of_versions, elapsed_s, of_minutes}) {
 }
 
 // The first curve is the metric that decides. Its value on test examples is shown as soon as there is one.
-function metricTile({curves, diverged_at}) {
-  const hasDiverged = diverged_at !== null;
+function metricTile({curves: all, diverged_at, result_version}) {
+  const hasDiverged = diverged_at !== null, curves = all.filter(({shown}) => shown);
   if (!curves.length) return hasDiverged ? tile('evaluation', 'diverged', '', 'bad') : tile('evaluation', '–', 'none');
-  const lost = curves.find(({points}) => points.at(-1)[VALUE] === null);
-  const {name, points} = (hasDiverged && lost) || (curves.find(curve => curve.name === curves[0].name.replace(/^validation_/, '')) ?? curves[0]);
-  const newest = points.at(-1), where = `in version ${count(newest[VERSION])}`;
+  const lost = curves.find(({shown}) => shown[VALUE] === null);
+  const {name, shown} = (hasDiverged && lost) || (curves.find(curve => curve.name === curves[0].name.replace(/^validation_/, '')) ?? curves[0]);
+  const where = `in version ${count(shown[VERSION])}${result_version === null ? '' : ', the result'}`;
   if (hasDiverged && lost) return tile(titleOf(name), 'diverged', `not finite ${where}`, 'bad');
-  if (hasDiverged) return tile(titleOf(name), metric(name, newest[VALUE]), `${where}; the run diverged`, 'bad');
-  return tile(titleOf(name), metric(name, newest[VALUE]), where);
+  if (hasDiverged) return tile(titleOf(name), metric(name, shown[VALUE]), `${where}; the run diverged`, 'bad');
+  return tile(titleOf(name), metric(name, shown[VALUE]), where);
 }
 
 function tiles(run) {
@@ -307,7 +310,7 @@ const heldOut = name => `held-out ${name.replaceAll('_', ' ')}`;
 function sites(run) {
   at('sites-section').hidden = !run.sites.length;
   const shared = [...new Set(run.sites.flatMap(site => site.curves.map(curve => curve.name)))].slice(0, 4);
-  const newest = (site, name) => site.curves.find(curve => curve.name === name)?.points.at(-1)[VALUE];
+  const newest = (site, name) => site.curves.find(curve => curve.name === name)?.shown[VALUE];
   table(at('sites'), [
     ['site', row => row.name], ['last seen', row => ago(row.seen_at), true],
     ['from', row => row.version === null ? '–' : count(row.version), true], ['counted', row => count(row.counted), true],
@@ -321,9 +324,9 @@ function sites(run) {
   arrange(at('site-charts'), shared.map(name => metricChart(name, heldOut(name), owners, axis)), 290, 190);
 }
 
-function health(rows) {
-  at('health-section').hidden = !rows.length;
-  table(at('health'), [
+function siteHealth(rows) {
+  at('site-health-section').hidden = !rows.length;
+  table(at('site-health'), [
     ['site', row => row.name], ['trains on', row => count(row.rows), true], ['changed', row => ago(row.changed_at), true],
     ['bad rows', row => row.is_unreadable ? 'unreadable' : count(row.bad_rows), true],
     ['unknown categories', row => count(row.unknown_categories), true],
@@ -398,7 +401,7 @@ function show() {
   turns(run.live);
   const pooled = run.live && !run.live.virtual && run.live.in_flight !== null;
   at('connected').textContent = pooled ? `· ${count(whole ? run.live.pooled_workers : run.live.workers)} connected` : '';
-  health(run.live?.health ?? []);
+  siteHealth(run.live?.health ?? []);
   if (!whole) {
     at('sites-section').hidden = true;
     return federation(run);
@@ -485,7 +488,6 @@ function listen() {
 at('runs').addEventListener('change', event => {
   chosen = event.target.value;
   history.replaceState(null, '', `#${encodeURIComponent(chosen)}`);
-  event.target.blur();
   listen();
 });
 at('along').addEventListener('change', ({target}) => { wantedAxis = target.value; show(); });

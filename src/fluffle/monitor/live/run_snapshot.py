@@ -18,7 +18,7 @@ from fluffle.aggregator.ledger.corruption_checks import STUMBLES
 from fluffle.aggregator.ledger.experiment_and_environment import training_devices
 from fluffle.aggregator.ledger.facts.link_limit import link_advice
 from fluffle.aggregator.ledger.facts.quality_decline import decline_of
-from fluffle.aggregator.ledger.facts.result import RESULT
+from fluffle.aggregator.ledger.facts.result import RESULT, earlier_result
 from fluffle.aggregator.ledger.facts.sites import Site, results_since
 from fluffle.aggregator.ledger.facts.totals import UpdateSums
 from fluffle.aggregator.ledger.facts.worker_totals import WorkerTotals, add_work
@@ -32,6 +32,7 @@ from fluffle.monitor.live.timeline import timeline_of
 from fluffle.monitor.machine_table import machine_table, machine_warnings
 from fluffle.monitor.site_table import site_alerts
 from fluffle.monitor.stall_diagnosis import (
+    lost_workers_text,
     resume_command_of,
     why_no_curve,
     why_no_progress,
@@ -192,6 +193,7 @@ class RunReading:
         settings = now.experiment
         left = max(0, expected_end(settings.experiment, now.version, now.elapsed_s) - now.version)
         by_time = ends_by_time(settings.experiment, now.version, now.elapsed_s)
+        best_by, result = settings.experiment.best_by, earlier_result(ledger)
         timeline = timeline_of(ledger, now)
         for client in timeline["clients"]:
             client["name"] = self._name_of(client["id"])
@@ -222,7 +224,8 @@ class RunReading:
             "rejected_more": sum(times for _, times in reasons[REASONS:]),
             "staleness": _bars(now.by_staleness),
             "mean_staleness": _mean(now.by_staleness),
-            "curves": curves_of(self._evaluated, settings.experiment.best_by, now.diverged_at),
+            "result_version": result and result[0],
+            "curves": curves_of(self._evaluated, best_by, now.diverged_at, result),
             "timeline": timeline,
             "recent": [
                 {name: _finite(value) for name, value in row.items()}
@@ -331,6 +334,7 @@ def life_for_page(life: Life, shift_s: float = 0.0) -> dict[str, Any]:
     kind = "calm" if rests else "bad" if life.lapse == "interrupted" else "warn"
     notices = [
         [kind, cause.removesuffix(command), command],
+        ["warn", lost_workers_text(live)],
         ["warn", live.missing_evaluator if live else ""],
     ]
     return {
@@ -349,7 +353,7 @@ def _snapshot_for_page(live: RunStatus, shift_s: float) -> dict[str, Any]:
     waiting = min(queue.ready, turns - sum(bool(t.worker) for t in live.turns)) if queue else 0
     is_unserved = queue is not None and queue.consumers == 0 and not live.pooled_workers
     return {
-        **live.model_dump(exclude={"turns", "present", "health"}),
+        **live.model_dump(exclude={"turns", "present", "health", "lost_workers"}),
         "health": [{"name": _cut(site), **dict(one)} for site, one in live.health.items()][:ROWS],
         "at": live.at + shift_s,
         "waiting": turns if is_unserved else waiting,
@@ -369,12 +373,15 @@ def curves_of(
     evaluated: Mapping[int, tuple[float, Mapping[str, Any]]],
     best_by: str | None = None,
     diverged_at: int | None = None,
+    result: tuple[int, Mapping[str, Any]] | None = None,
 ) -> list[dict[str, Any]]:
-    """Returns a curve for each metric: ``points`` of (version, seconds into the run, value).
+    """Returns a curve for each metric: ``points`` of (version, seconds into the run, value), and
+    the point that stands for the run, ``shown``. It is None if the result lacks this metric.
 
     evaluated: version -> (seconds into the run, metrics). best_by: as in the experiment. The
     metric that decides comes first. diverged_at: from this version on, an evaluation lacks a
-    metric because it was not finite, so the value is None.
+    metric because it was not finite, so the value is None. result: as ``earlier_result`` returns
+    it. Without one, the newest point is shown.
     """
     order = sorted(evaluated.items())
     names = dict.fromkeys(name for _, (_, metrics) in order[-1:] for name in metrics)
@@ -391,8 +398,19 @@ def curves_of(
     curves = []
     for name in [*first, *others][:METRICS]:
         points = [[v, at, metrics[name]] for v, (at, metrics) in order if name in metrics]
-        curves.append({"name": _cut(name), "points": [_finite(p) for p in _thinned(points)]})
+        shown = points[-1] if result is None else _point_of(result, name, evaluated)
+        kept = _finite(_thinned(points))
+        curves.append({"name": _cut(name), "points": kept, "shown": _finite(shown)})
     return curves
+
+
+def _point_of(
+    result: tuple[int, Mapping[str, Any]], name: str, evaluated: Mapping[int, tuple[float, Any]]
+) -> list[Any] | None:
+    version, metrics = result
+    # A reader of the broker may have missed the version's own evaluation.
+    at, _ = evaluated[min(evaluated, key=lambda other: abs(other - version))]
+    return [version, at, metrics[name]] if name in metrics else None
 
 
 def _deciding(best_by: str | None) -> tuple[str, ...]:
