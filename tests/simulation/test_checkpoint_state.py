@@ -31,7 +31,7 @@ NOT_SAVED = {
     "DownloadSizes": "_newest",
     "Evaluations": "_events _log _next_timer _submit _trainings",
     "EvaluationSchedule": "_ended",
-    "Leader": """call_at outcome presence _ahead _ask_again_at _asked _clock _experiment
+    "Leader": """call_at outcome presence status _ahead _ask_again_at _asked _clock _experiment
         _fetched_bytes _for_turns _hold_at_most _releases _observers _participants _port
         _traces _states _client_names _replies _declarations _namesakes""",
     "Intake": "_asked _deliveries _knows_model _largest _normal _port _resumes _senders",

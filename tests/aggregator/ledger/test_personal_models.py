@@ -93,6 +93,6 @@ def test_the_report_has_their_rows(tmp_path: Path) -> None:
     from fluffle.report.tables import facts
 
     rows = facts(read_runs([write(tmp_path)]))
-    assert rows["own models, mean accuracy"] == ["60.0 %"]
-    assert rows["own models, worst accuracy"] == ["40.0 %"]
+    assert rows["own models, mean accuracy"] == ["60.00%"]
+    assert rows["own models, worst accuracy"] == ["40.00%"]
     assert rows["own models, spread of accuracy"] == ["21.6 points"]
