@@ -68,12 +68,17 @@ RULES = {
         "counts: worst error over FedAvg's",
         partial(error, "counts"),
     ),
-    "not if an early step turns back": (
-        (round_step, "EARLY_ROUNDS", 0),
-        "short run 5002, half at work: loss over FedAvg's",
-        partial(short, 5002, "half at work"),
+    "less in the first rounds if the path bends": (
+        (round_step, "FOLLOW_UP", 1e9),
+        "short run 5000, `quorum = 3`: loss over FedAvg's",
+        partial(short, 5000, "quorum = 3"),
     ),
-    "not if a later step turns back sharply": (
+    "less in the first rounds if the loss changes steeply": (
+        (round_step, "_flatness", lambda *_: 1.0),
+        "short run 5033: loss over FedAvg's",
+        partial(short, 5033, "virtual clock"),
+    ),
+    "not if a step turns back sharply": (
         (round_step, "SHARP_TURN", -2.0),
         "few at work: mean lead",
         partial(lead, "few at work"),

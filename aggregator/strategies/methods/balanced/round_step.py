@@ -11,10 +11,10 @@ would swing, so w = 1 / (1 + 1.5 L).
 
 A momentum helps a descent on one loss, and harms much else that FedAvg can train. So beta is 0
 unless the clients' training loss falls, has not swung, and D does not turn back. Then it rises
-slowly, so that the momentum can overshoot by little more than the model is already ahead of FedAvg.
-An array without a negative value never gets a momentum, because it may hold counts, variances or
-probabilities. Nor does a model whose running statistics move: they would lag behind it, which no
-training loss shows.
+slowly. A run's first rounds gain the most from it, so there it rises fast while every round is
+good, but stays low where the path bends or the loss changes steeply. An array without a negative
+value never gets a momentum, because it may hold counts, variances or probabilities. Nor does a
+model whose running statistics move: they would lag behind it, which no training loss shows.
 
 A quorum or a deadline that the experiment sets can make a version before all clients had their
 time. It is the model with which the round would end if no further update came. The round then goes
@@ -43,15 +43,18 @@ from fluffle.aggregator.strategies.base import State, model_of
 from fluffle.schemas import ClientUpdate, Tensors
 from fluffle.schemas.tensors import RECEIVED, Array, is_float
 
-#: After n good rounds in a row, beta is (n - 1) / (n + ``SLOWNESS``), up to ``MOST_MOMENTUM``.
-SLOWNESS = 3
+#: After n good rounds in a row, beta is m / (m + ``SLOWNESS``), up to ``MOST_MOMENTUM``. m is n - 1,
+#: or n^2 in the first rounds of a run that has had no other.
+SLOWNESS = 4
 MOST_MOMENTUM = 0.9
 #: The losses of so many rounds are compared. So a run forgets the losses of data that have changed.
 COMPARED_ROUNDS = 128
-#: A step turns back if its cosine with the last round's way is below 0. But after the first rounds,
-#: noise turns many steps while the model still has far to go, so only a sharp turn counts.
-EARLY_ROUNDS = 12
+#: A step turns back if its cosine with the last round's way is below this.
 SHARP_TURN = -0.5
+#: In so many first rounds, beta is at most ``FOLLOW_UP`` times this cosine. Later, noise bends many
+#: steps while the model still has far to go.
+EARLY_ROUNDS = 12
+FOLLOW_UP = 1.5
 #: L is this quantile of the deltas' lags, and each round of it adds so much to the step's divisor.
 #: With the median, short runs with a small quorum swing.
 LAG_QUANTILE = 0.4
@@ -222,12 +225,12 @@ class Round:
     def following(self, state: State, mean: Mean, rate: float, numbers: Numbers) -> State:
         """Returns the state of the next version. numbers: those of the round with this buffer."""
         step = rate * mean.sample + mean.carried * self.step
-        is_good = self.losses and self.is_descent and not self._turns_back(step)
+        cosine = _cosine(step, self.start - self.last_start)
+        is_good = self.losses and self.is_descent and cosine >= SHARP_TURN
         model = model_of(state)
         streak = numbers.last_streak + 1 if is_good else 0.0
-        beta = 0.0
-        if streak and mean.allows_momentum and not numbers.drops_momentum:
-            beta = min(MOST_MOMENTUM, (streak - 1) / (streak + SLOWNESS))
+        has_momentum = streak and mean.allows_momentum and not numbers.drops_momentum
+        beta = self._beta(streak, cosine) if has_momentum else 0.0
         optimizer = _Nesterov(self.is_split, rate, beta, numbers.beta, self.is_new, mean.carried)
         # Without a momentum, all arrays have the same step, so the model need not be scanned.
         is_scanned = self.is_new and (self.is_split or beta or numbers.beta)
@@ -245,10 +248,28 @@ class Round:
         state[_UNSIGNED] = unsigned
         return state | self.trajectory.continued_to(model_of(state)).state
 
-    def _turns_back(self, step: Sum) -> bool:
-        way = self.start - self.last_start
-        cosine = 0.0 if self.numbers.round < EARLY_ROUNDS else SHARP_TURN
-        return dot(step, way) < cosine * math.sqrt(dot(step, step) * dot(way, way))
+    def _beta(self, streak: float, cosine: float) -> float:
+        is_early = self.numbers.round < EARLY_ROUNDS
+        rise = streak * streak if is_early and streak == self.numbers.round else streak - 1
+        beta = min(MOST_MOMENTUM, rise / (rise + SLOWNESS))
+        if not is_early:
+            return beta
+        flatness = _flatness(self.losses[-1], *self.numbers.mean_loss)
+        return min(beta, FOLLOW_UP * max(0.0, cosine), flatness)
+
+
+def _cosine(one: Sum, other: Sum) -> float:
+    lengths = math.sqrt(dot(one, one) * dot(other, other))
+    return dot(one, other) / lengths if lengths else 0.0
+
+
+def _flatness(last_loss: float, loss: float) -> float:
+    """Returns the squared ratio of two losses, from 0 to 1. If it is small, FedAvg is about to
+    arrive, or a game's loss passes through 0. A momentum would carry both too far.
+    """
+    low, high = sorted((abs(last_loss), abs(loss)))
+    ratio = low / high if high else 1.0
+    return ratio * ratio
 
 
 def _falls(losses: Sequence[float]) -> bool:
