@@ -141,6 +141,11 @@ class Dispatcher:
         """Returns whether updates for an earlier leader may still be arriving."""
         return now < self._resumes_at
 
+    def is_queued(self, client: str) -> bool:
+        """Returns whether no worker is known to have taken this client's turn, or a later one."""
+        turn = self._turns.open_turn_of(client)
+        return turn is not None and turn.place > self._taken
+
     def due(self, client: str) -> float:
         """Returns when the workers that report this client's turn should answer; inf if unknown."""
         turn = self._turns.open_turn_of(client) if self.look_at < inf else None

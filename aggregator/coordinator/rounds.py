@@ -9,7 +9,8 @@
 A quorum or a trigger that the experiment sets replaces the first two rules.
 
 Nobody waits for the absent. ``liveness`` knows how long a site or a reported training is present.
-Any other turn is awaited only for ``PATIENCE`` times as long as its client needed last time.
+Any other turn is awaited only for ``PATIENCE`` times as long as its client needed last time, or,
+if it is queued, as the turns before it can run without a report.
 
 If you change a rule, extend the oracle in ``tests/aggregator/coordinator/test_rounds.py``.
 """
@@ -23,6 +24,7 @@ from fluffle.aggregator.coordinator import straggler_wait
 from fluffle.aggregator.coordinator.state import Run
 from fluffle.aggregator.coordinator.version_decision import Reason, Wait
 from fluffle.schemas import Assignment, ClientUpdate
+from fluffle.schemas.hang_timeout import FIRST_REPORT_S
 from fluffle.schemas.wire.field_types import is_site
 
 PATIENCE = 3.0
@@ -162,7 +164,7 @@ def _wait_for_slow(run: Run, usual_s: float, now: float) -> Wait | None:
 
 def _present(run: Run, names: Iterable[str], usual_s: float, now: float) -> dict[str, float]:
     """Returns those of these clients that can still answer, each with the end of its presence."""
-    answered = run.buffer.held.clients
+    answered, has_queue = run.buffer.held.clients, _has_queue(run, now)
     found = {}
     for name in names:
         client = run.roster[name]
@@ -170,7 +172,8 @@ def _present(run: Run, names: Iterable[str], usual_s: float, now: float) -> dict
         if client.state == "new":  # people start their sites one after the other
             until = run.timers.deadline if run.rules.has_grace else -inf
         elif client.state == "asked" and run.rules.has_rounds and not is_site(name):
-            patience_s = PATIENCE * _expected_s(run, name, usual_s)
+            unheard_s = FIRST_REPORT_S if has_queue and run.dispatcher.is_queued(name) else 0.0
+            patience_s = PATIENCE * max(unheard_s, _expected_s(run, name, usual_s))
             until = nextafter(_began_at(run, name) + patience_s, inf)
         if until > now and (name not in answered or is_site(name)):
             found[name] = until

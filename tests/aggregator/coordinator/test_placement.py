@@ -97,6 +97,14 @@ def test_no_round_ends_just_before_the_answer_of_a_known_machine(seconds, seed):
             assert not 0 < one.ended + one.machine.transfer_s - ended < 0.15 * (ended - began)
 
 
+@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("machines", [1, 3])
+def test_a_pause_between_short_turns_ends_no_round_whose_turns_are_queued(machines, seed):
+    fleet = Fleet([Machine(0.1) for _ in range(machines)], [1] * 30, noise=1.2, seed=seed)
+    fleet.play(8)
+    assert min(map(len, fleet.versions)) >= 30 - 2 * machines
+
+
 def test_a_new_leader_knows_the_speeds_from_the_ledger():
     def named():
         return [replace(one, name=f"w{number}") for number, one in enumerate(unequal())]
