@@ -351,6 +351,16 @@ def test_without_a_falling_loss_the_step_is_that_of_fedavg(remembered, loss):
     assert after_equal_deltas(Balanced(remembered), range(0, -20, -1)) > 2
 
 
+def test_the_first_rounds_get_far_ahead_unless_the_loss_changes_steeply():
+    assert after_equal_deltas(Balanced(0), 0.95 ** np.arange(8)) > 2.5
+    assert after_equal_deltas(Balanced(0), 0.3 ** np.arange(8)) < 1.1
+    assert after_equal_deltas(Balanced(0), -(3.0 ** np.arange(8))) < 1.2
+
+
+def test_after_a_bad_round_the_momentum_rises_slowly():
+    assert 1.2 < after_equal_deltas(Balanced(0), [1.0, *0.95 ** np.arange(8)]) < 1.7
+
+
 def test_an_array_without_negative_values_gets_no_momentum():
     assert after_equal_deltas(Balanced(0), range(0, -20, -1), delta=1.0) == 1
 
