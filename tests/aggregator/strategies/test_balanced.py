@@ -461,6 +461,16 @@ def test_statistics_of_long_gone_weights_do_not_count(is_in_buffer):
     assert model_of(state)["non_trainable/0"] == pytest.approx([10], abs=0.01)
 
 
+def test_a_model_whose_statistics_move_never_gets_a_momentum():
+    strategy = Balanced(1)
+    state = strategy.init({KEY: np.zeros(1), "non_trainable/0": np.zeros(1, np.float32)})
+    for number in range(1, 16):
+        one = with_mean("a", number, 10, delta=-1)
+        one.metrics = {"loss": 100.0 - number}
+        state = step(strategy, state, one)
+        assert weights(state) == [-number]
+
+
 def test_statistics_stay_if_all_belong_to_other_weights():
     strategy = balanced(2)
     state = strategy.init({KEY: np.zeros(1), "non_trainable/0": np.zeros(1, np.float32)})

@@ -241,7 +241,7 @@ class Round:
             state, optimizer, mean.delta, mean.value, _BLOCK, mean.exact, mean.terms, others
         )
         if _statistics_move(model, model_of(state)):
-            streak = 0.0
+            streak = -1.0  # so the next round does not count either
         state[_NUMBERS] = np.array(astuple(replace(numbers, beta=beta, streak=streak)))
         state[_SAMPLES] = np.array([self.last_start, self.start, step])
         state[_LOSSES] = np.array(self.losses, np.float64)
