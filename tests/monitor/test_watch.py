@@ -24,6 +24,7 @@ from fluffle.monitor.live.run_snapshot import BARS, POINTS, REASONS, ROWS, RunRe
 from fluffle.monitor.live.server import LiveServer
 from fluffle.schemas import Evaluation, Event, Experiment, UserError
 from fluffle.schemas.wire.run_status import LIVE, RunStatus
+from tests.aggregator.ledger.records import made, opened, update_record
 from tests.aggregator.scripted import Federation
 from tests.monitor.crowded_run import write_crowd
 from tests.runs import RUN, write_run
@@ -83,6 +84,16 @@ def test_the_timeline_has_each_clients_updates_and_losses(tmp_path: Path) -> Non
         "4": [[2, "failure"]],
     }
     assert run["mean_staleness"] == 0.4
+
+
+def test_the_staleness_is_that_of_the_counted_updates(tmp_path: Path) -> None:
+    with closing(opened(tmp_path)) as ledger:
+        ledger.make_version(made(0), {}, 1.0, keep=3)
+        ledger.make_version(made(1, update_record(1)), {}, 2.0, keep=3)
+        ledger.finish("finished", "", [update_record(2, staleness=1)], {}, 3.0)
+    run = RunReading(tmp_path, "run").look()
+    assert run is not None
+    assert (run["counted"], run["staleness"], run["mean_staleness"]) == (1, [1], 0.0)
 
 
 def test_the_timeline_of_simulated_cohorts_says_when_a_client_answered(tmp_path: Path) -> None:

@@ -5,6 +5,7 @@ exact below 2^53.
 """
 
 import json
+from collections import Counter
 from dataclasses import astuple, dataclass
 from operator import add
 
@@ -36,6 +37,9 @@ class Traffic:
     bytes_up: int = 0
     bytes_down: int = 0
 
+    def __add__(self, other: Traffic) -> Traffic:
+        return Traffic(*map(add, astuple(self), astuple(other), strict=True))
+
 
 def traffic(ledger: LedgerReader) -> dict[str, Traffic]:
     """Returns the traffic of all clients for each outcome of a message. The update that made
@@ -43,7 +47,8 @@ def traffic(ledger: LedgerReader) -> dict[str, Traffic]:
 
     Recorded updates are ``counted``, ``buffered`` or ``unused``. For all other messages, the
     outcome is the reason why the message was rejected, or ``duplicate``. For simulated devices, the
-    outcome can also be the place where the message was lost (``lost_upload``, …).
+    outcome can also be the place where the message was lost (``lost_upload``, …). An update that
+    arrived after the end is not recorded, but it is ``unused``, too.
     """
     recorded = ledger.query(
         "SELECT disposition, COUNT(*), TOTAL(bytes_up), TOTAL(bytes_down) FROM updates"
@@ -53,7 +58,10 @@ def traffic(ledger: LedgerReader) -> dict[str, Traffic]:
         "SELECT disposition, TOTAL(messages), TOTAL(bytes_up), TOTAL(bytes_down) FROM traffic"
         " GROUP BY 1 ORDER BY 2 DESC"
     )
-    return {disposition: Traffic(*map(int, numbers)) for disposition, *numbers in recorded + others}
+    found: dict[str, Traffic] = {}
+    for outcome, *numbers in recorded + others:
+        found[outcome] = found.get(outcome, Traffic()) + Traffic(*map(int, numbers))
+    return found
 
 
 def sums_by_staleness(ledger: LedgerReader, after_row: int = 0) -> dict[int, UpdateSums]:
@@ -69,6 +77,14 @@ def sums_by_staleness(ledger: LedgerReader, after_row: int = 0) -> dict[int, Upd
             after_row,
         )
     }
+
+
+def uncounted_by_staleness(ledger: LedgerReader) -> Counter[int]:
+    """Returns, for each staleness, the number of recorded updates that are in no version."""
+    rows = ledger.query(
+        "SELECT staleness, COUNT(*) FROM updates WHERE version IS NULL AND turn > 0 GROUP BY 1"
+    )
+    return Counter(dict(rows))
 
 
 def counted_by_version(ledger: LedgerReader) -> list[tuple[int, float, int, int]]:

@@ -440,6 +440,18 @@ def test_a_rejected_message_that_the_broker_delivers_again_counts_once(tmp_path:
         assert traffic(ledger) == {"late": Traffic(1, 70, 30)}
 
 
+def test_unused_updates_are_those_of_the_last_buffer_and_after_the_end(
+    tmp_path: Path,
+) -> None:
+    left = update_record(1)
+    with closing(opened(tmp_path)) as ledger:
+        ledger.make_version(made(0), {}, 1.0, keep=3)
+        ledger.finish("finished", "", [left], {left.update_id: 50}, 2.0)
+        ledger.record_rejection("hash", "id", "unused", traffic=Traffic(1, 70, 30))
+        assert traffic(ledger) == {"unused": Traffic(2, 120, 30)}
+        assert summarise(ledger)["bytes_up"] == 120
+
+
 def test_a_version_deletes_the_states_that_no_client_needs(tmp_path: Path) -> None:
     old, new = ("1", "old"), ("1", "new")
     with closing(opened(tmp_path)) as ledger:

@@ -6,6 +6,7 @@ nothing and reads no weights.
 
 import logging
 import math
+from collections import Counter
 from collections.abc import Mapping
 from contextlib import suppress
 from heapq import nlargest
@@ -20,7 +21,7 @@ from fluffle.aggregator.ledger.facts.link_limit import link_advice
 from fluffle.aggregator.ledger.facts.quality_decline import decline_of
 from fluffle.aggregator.ledger.facts.result import RESULT, earlier_result
 from fluffle.aggregator.ledger.facts.sites import Site, results_since
-from fluffle.aggregator.ledger.facts.totals import UpdateSums
+from fluffle.aggregator.ledger.facts.totals import uncounted_by_staleness
 from fluffle.aggregator.ledger.facts.worker_totals import WorkerTotals, add_work
 from fluffle.aggregator.ledger.leader_file import last_leader
 from fluffle.aggregator.ledger.reader import LEDGER, LedgerReader, NoRun
@@ -197,6 +198,8 @@ class RunReading:
         timeline = timeline_of(ledger, now)
         for client in timeline["clients"]:
             client["name"] = self._name_of(client["id"])
+        recorded = Counter({staleness: one.updates for staleness, one in now.by_staleness.items()})
+        counted = recorded - uncounted_by_staleness(ledger)
         recent = [
             dict(zip(_RECENT.values(), row, strict=True))
             for row in view.updates(ledger, [*_RECENT], "newest", ROWS)
@@ -222,8 +225,8 @@ class RunReading:
             "rejected": [[_cut(why, _TEXT), times] for why, times in reasons[:REASONS]],
             "meanings": {why: MEANINGS[why] for why, _ in reasons[:REASONS] if why in MEANINGS},
             "rejected_more": sum(times for _, times in reasons[REASONS:]),
-            "staleness": _bars(now.by_staleness),
-            "mean_staleness": _mean(now.by_staleness),
+            "staleness": _bars(counted),
+            "mean_staleness": _mean(counted),
             "result_version": result and result[0],
             "curves": curves_of(self._evaluated, best_by, now.diverged_at, result),
             "timeline": timeline,
@@ -420,18 +423,17 @@ def _deciding(best_by: str | None) -> tuple[str, ...]:
         return ()
 
 
-def _bars(by_staleness: Mapping[int, UpdateSums]) -> list[int]:
+def _bars(by_staleness: Counter[int]) -> list[int]:
     """Returns the number of updates by staleness. The last bar includes all larger values."""
     bars = [0] * min(BARS, max(by_staleness, default=-1) + 1)
-    for staleness, found in by_staleness.items():
-        bars[min(staleness, BARS - 1)] += found.updates
+    for staleness, updates in by_staleness.items():
+        bars[min(staleness, BARS - 1)] += updates
     return bars
 
 
-def _mean(by_staleness: Mapping[int, UpdateSums]) -> float | None:
-    updates = sum(found.updates for found in by_staleness.values())
-    total = sum(staleness * found.updates for staleness, found in by_staleness.items())
-    return total / updates if updates else None
+def _mean(by_staleness: Counter[int]) -> float | None:
+    total = sum(staleness * updates for staleness, updates in by_staleness.items())
+    return total / by_staleness.total() if by_staleness else None
 
 
 def _thinned(points: list[Any]) -> list[Any]:
