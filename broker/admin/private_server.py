@@ -171,6 +171,11 @@ class Node:
         """The URL of RabbitMQ's UI, if ``management=True``. User and password are as in ``url``."""
         return f"http://{self.host}:{self._ui_port}"
 
+    @property
+    def is_running(self) -> bool:
+        """Whether the server was started and has not ended."""
+        return self._process is not None and self._process.poll() is None
+
     def start(self) -> None:
         """Start the server; returns when it answers. Raises: BrokerUnreachable if it does not;
         UserError if its release would refuse the further users.

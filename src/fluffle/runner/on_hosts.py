@@ -11,6 +11,7 @@ from fluffle.aggregator.strategies.base import default_algorithm
 from fluffle.aggregator.strategies.registry import make_strategy
 from fluffle.broker import Broker
 from fluffle.broker.admin.permissions import pool_worker_rights
+from fluffle.broker.admin.restarted_server import kept_running
 from fluffle.broker.rabbitmq.broker import RabbitMQBroker
 from fluffle.broker.topology import Topology
 from fluffle.hosts.group import Hosts
@@ -89,7 +90,7 @@ def connect_hosts(
     needs_hosts = not _is_over(run)
     if needs_hosts:
         hosts.prepare()
-    stack.enter_context(node)
+    stack.enter_context(kept_running(node))
     if needs_hosts:
         hosts.wait_for_first(display.hosts)
     return RabbitMQBroker(node.url, placement.federation), node.url, hosts

@@ -177,7 +177,9 @@ class Placement:
 
         url = self.url
         if url == "local":
-            url = stack.enter_context(private_node(experiment, node)).url
+            from fluffle.broker.admin.restarted_server import kept_running
+
+            url = stack.enter_context(kept_running(private_node(experiment, node))).url
         return RabbitMQBroker(url, self.federation, connect_timeout_s=self.connect_timeout_s), url
 
 
