@@ -99,6 +99,15 @@ def test_approving_again_reads_a_changed_mapping_only_from_its_own_file():
         [(20, "--trainings=0", 0, 20), (0, "", 0, 4), (30, "", 0, 30)],
         [(20, "--evaluations=2", 20, 2), (50, "", 50, 2)],
         [(0, "", 0, 4), (20, "", 20, 20)],
+        # The page sends both amounts, also the one that the person has left as it was asked
+        [(20, "--trainings=3 --evaluations=20", 3, 20), (38, "", 3, 38), (50, "", 3, 50)],
+        [
+            (20, "--trainings=3 --evaluations=20", 3, 20),
+            (38, "--evaluations=3", 3, 3),
+            (9, "", 3, 3),
+        ],
+        [(20, "--trainings=3 --evaluations=9", 3, 9), (9, "", 3, 9), (38, "", 3, 9)],
+        [(20, "--trainings=5", 5, 5), (2, "--evaluations=2", 5, 2), (38, "", 5, 5)],
     ],
 )
 def test_a_new_version_gets_the_sites_own_limits_and_otherwise_what_it_asks_for(history):

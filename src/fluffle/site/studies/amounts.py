@@ -31,22 +31,33 @@ class Amounts(NamedTuple):
         return f"{trainings} trainings and {evaluations} evaluations"
 
 
-def own_limits(approvals: Iterable[tuple[Amounts, Amounts]]) -> Amounts:
-    """Returns the site's own limits.
+def own_limits(approvals: Iterable[tuple[Amounts, Amounts]], usual: Amounts) -> Amounts:
+    """Returns the amounts that a version takes from the approvals of its study.
 
-    approvals: what was asked and what was allowed in each approval of a study, the oldest first.
+    approvals: what was asked and what was allowed in each of them, the oldest first.
+    usual: the version's amounts without a limit. If a person has limited only the trainings and
+    has allowed all asked evaluations, the result has the usual evaluations. Otherwise they would
+    follow the trainings.
     """
     own = Amounts()
+    allows_asked = False
     for asked, allowed in approvals:
-        usual = Amounts(asked.trainings, Amounts(allowed.trainings).completed(asked).evaluations)
-        own = Amounts(*map(_limit, own, usual, allowed, strict=True))
-    return own
+        following = Amounts(allowed.trainings).completed(asked).evaluations
+        own = Amounts(
+            _limit(own.trainings, allowed.trainings, {asked.trainings}),
+            _limit(own.evaluations, allowed.evaluations, {asked.evaluations, following}),
+        )
+        if own.trainings is None or allowed.evaluations != asked.evaluations:
+            allows_asked = False
+        elif (allowed.evaluations or 0) > (following or 0):
+            allows_asked = True
+    return own.otherwise(Amounts(None, usual.evaluations)) if allows_asked else own
 
 
-def _limit(own: int | None, usual: int | None, allowed: int | None) -> int | None:
-    """A person who goes back to the usual amount gives up the limit. A version that asks for no
+def _limit(own: int | None, allowed: int | None, usual: set[int | None]) -> int | None:
+    """A person who goes back to a usual amount gives up the limit. A version that asks for no
     training says nothing about it.
     """
-    if allowed != usual:
+    if allowed not in usual:
         return allowed
     return own if allowed in (own, 0) else None

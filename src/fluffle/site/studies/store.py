@@ -369,8 +369,9 @@ def _with_limits(
     """Returns a version with what it takes from the approvals of all versions of its study."""
     asked = {one.sha256: one.asked_amounts for one in studies if one.study.name == kept.study.name}
     of_study = [one for one in approvals if one.study in asked]
-    limits = own_limits((asked[one.study], one.amounts) for one in of_study)
     last = next((one for one in reversed(of_study) if one.study == kept.sha256), None)
+    usual = last.amounts if last else kept.asked_amounts
+    limits = own_limits(((asked[one.study], one.amounts) for one in of_study), usual)
     if last and (kept.approval or last is of_study[-1]):
         limits = last.amounts
     elif last:
