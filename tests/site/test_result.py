@@ -9,7 +9,9 @@ import pytest
 
 import fluffle as fl
 from fluffle.site.gate.gate import Gate
+from fluffle.site.page.results import _result
 from fluffle.site.policy.rules import SitePolicy
+from fluffle.site.service.model_store import stored_report
 from fluffle.site.service.service import SiteService
 from fluffle.site.training_process.copy_model_files import copy_model
 from fluffle.site.training_process.process import Interrupted
@@ -132,3 +134,26 @@ def test_with_ditto_the_report_describes_the_personal_model_in_the_file(site: Pa
         loss, _ = model.evaluate(arrays["test"], arrays["test_y"], verbose=0)
     report = json.loads((site / "models/run/report.json").read_text())
     assert report["metrics"]["loss"] == pytest.approx(loss, rel=1e-4)
+
+
+def test_the_result_of_a_tiny_site_says_what_it_was_trained_and_measured_on(tmp_path: Path) -> None:
+    tiny = TASK.replace("(100, 1)", "(1, 1)").replace("arange(100)", "arange(1)")
+    (tmp_path / "tiny.py").write_text(tiny.replace("}, 100, {}", "}, 4, {}"))
+    registry.set_local_task(f"{tmp_path / 'tiny.py'}:Overshoots", None)
+    federation = Scripted()
+    model = {"experiment": experiment(training={}), "tensors": {"trainable/w": np.zeros(1, "f4")}}
+    service = SiteService(
+        Gate(federation.port, SitePolicy()),
+        "lab-3",
+        models_folder=tmp_path / "models",
+        launches=in_process(),
+        on_turn=lambda _: federation.publish(1, final=True, **model),
+    )
+    federation.publish(0, **model)
+    service.run()
+
+    folder = tmp_path / "models/run"
+    text = (folder / "report.txt").read_text()
+    assert "1 more withheld by the policy; trained on 4 examples" in text
+    assert "held out   1 example\n" in text
+    assert _result(folder, *stored_report(folder)).caption.endswith("site's 1 held-out example")

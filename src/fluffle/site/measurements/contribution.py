@@ -53,6 +53,9 @@ class Contribution:
         self.open.add(update.update_id)
         self.lost.discard(update.update_id)
         self.bytes_up += size
+
+    def trained(self, update: ClientUpdate) -> None:
+        """Count a training, whether its update may leave the site or not."""
         self.examples += update.examples
         self.train_s += update.train_s
 
@@ -128,7 +131,7 @@ class Contribution:
         )
         return (
             f"{line}; {self.metric} on held-out examples: global model {before} at first and "
-            f"{after} at last, local model {own}"
+            f"{after} at last, local model {own} after this site's last training"
         )
 
 

@@ -109,7 +109,7 @@ class _VersionResults:
 def _last_figures(run_id: str, run: LoggedRun) -> PrintedTable:
     title = f"Run {run_id}"
     if sent := run.measured:
-        title += f", version {sent.version}, on this site's held-out examples"
+        title += f", version {sent.version}, on {_examples(sent.examples)}"
     elif sent := run.trained:
         title += f", the training of version {sent.version}, on this site's training examples"
     metrics = sent.metrics if sent else {}
@@ -132,5 +132,12 @@ def _result(folder: Path, report: Mapping[str, Any], comparison: Comparison | No
         heads = ("", "federated")
         rows = [(name, format_metric(name, value)) for name, value in metrics.items()]
         notes.append("With [alone] in its policy, the site also trains alone, and compares both.")
-    title = f"Run {report['run_id']}, version {report['version']}, on this site's held-out examples"
+    examples = _examples(report.get("held_out_examples"))
+    title = f"Run {report['run_id']}, version {report['version']}, on {examples}"
     return PrintedTable.from_rows(heads, rows, title, notes)
+
+
+def _examples(count: int | None) -> str:
+    """A figure says little without the number of examples, which a task may not have told."""
+    examples = format_count(count, "held-out example") if count else "held-out examples"
+    return f"this site's {examples}"

@@ -38,6 +38,7 @@ from fluffle.site.service.personal_states import has_separate_model
 from fluffle.site.training_process.copy_model_files import copy_model
 from fluffle.site.training_process.protocol import Save, Saved
 from fluffle.site.training_process.task_proxy import Ask
+from fluffle.worker.files.reading_summary import format_count
 
 #: The folder for the models of all runs, in a site's folder.
 MODELS = "models"
@@ -190,6 +191,7 @@ def _finite(metrics: Mapping[str, float]) -> dict[str, float | None]:
 
 
 def _lines(facts: Mapping[str, Any], metrics: Mapping[str, float]) -> list[str]:
+    held_out = facts["held_out_examples"]
     rows = [
         ("run", f"{facts['run_id']}, version {facts['version']}"),
         (
@@ -201,7 +203,7 @@ def _lines(facts: Mapping[str, Any], metrics: Mapping[str, float]) -> list[str]:
         ("load with", _LOADS[facts["file"]]),
         ("columns", ", ".join(facts["columns"] or ())),
         ("classes", ", ".join(facts["classes"] or ())),
-        ("held out", facts["held_out_examples"] and f"{facts['held_out_examples']:,} examples"),
+        ("held out", held_out and format_count(held_out, "example")),
         *((name, format_metric(name, value)) for name, value in metrics.items()),
     ]
     width = max(len(name) for name, _ in rows)

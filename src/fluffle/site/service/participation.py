@@ -194,6 +194,7 @@ class Participation:
         self.count_received()
         training = train(self._site, step, self.contribution.bytes_down - self._reported_bytes)
         self._reported_bytes = self.contribution.bytes_down
+        self.contribution.trained(training.update)
         if metric := training.metric:
             before = training.of_global.metrics[metric]
             self.contribution.measured(metric, before, training.of_local[metric])

@@ -12,6 +12,8 @@ class SentMetrics(NamedTuple):
 
     version: int
     metrics: dict[str, float]
+    #: The number of examples that the message has named.
+    examples: int | None
 
 
 @dataclass
@@ -64,6 +66,9 @@ class LoggedRuns:
 
 
 def _metrics(entry: Mapping[str, Any], version: str) -> SentMetrics | None:
-    sent = entry.get("content", {}).get("metrics", {})
+    content = entry.get("content", {})
+    sent = content.get("metrics", {})
     metrics = {name: value for name, value in sent.items() if isinstance(value, int | float)}
-    return SentMetrics(entry[version], metrics) if metrics and version in entry else None
+    if not metrics or version not in entry:
+        return None
+    return SentMetrics(entry[version], metrics, content.get("examples"))
