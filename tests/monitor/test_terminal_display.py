@@ -175,3 +175,22 @@ def test_the_last_line_has_the_last_evaluation(tmp_path: Path, said: list[str]) 
         "version 1 of 1  test loss 0.5 at version 0",
         "version 1 of 1  test loss 0.25",
     ]
+
+
+def test_the_last_line_has_no_figure_of_a_version_that_is_not_the_result(
+    tmp_path: Path, said: list[str]
+) -> None:
+    tables = {"aggregation": {"quorum": 1}, "evaluation": {"every_updates": 1}}
+    federation = Federation(tmp_path, experiment={"versions": 2, "patience": 5}, **tables)
+    federation.answer(1)  # the first weights
+    run = federation.service.coordinator.run
+    with Display("run") as display:
+        display.show(federation.service)
+        for version, loss in ((1, 0.25), (2, 0.5)):
+            federation.answer(1)
+            metrics = {"loss": loss}
+            found = Evaluation(run=run, version=version, worker="e", metrics=metrics, examples=9)
+            federation.worker.submit(Envelope.of(found))
+            federation.settle()
+    last = [line for line in said if "updates/s" in line][-1]
+    assert last.startswith("version 2 of 2  result version 1  updates/s")

@@ -7,7 +7,7 @@ import os
 import sys
 import time
 from collections.abc import Iterable, Mapping
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TextIO
 
@@ -18,10 +18,13 @@ from rich.progress_bar import ProgressBar
 from rich.table import Table
 from rich.text import Text
 
+from fluffle.aggregator.ledger.facts.result import earlier_result
+from fluffle.aggregator.ledger.view import open_ledger
 from fluffle.aggregator.observers import progress_log
 from fluffle.base import logs
 from fluffle.base.command_lines import shell_command
 from fluffle.base.debugger import before_breakpoints
+from fluffle.base.errors import UserError
 from fluffle.base.sizes import MB, human_bytes
 from fluffle.monitor.decline_warning import decline_in, decline_warning
 from fluffle.monitor.machine_table import machine_warnings, print_machines
@@ -190,6 +193,8 @@ class Display:
             measured = [(name, f"{value} at version {newest.version}") for name, value in measured]
         if experiment.keeps_models:
             measured = [(f"global model's {name}", value) for name, value in measured]
+        if _has_finished(service):
+            measured = _earlier_result_rows(service.folder) or measured
         buffered = now.buffer.size
         end = expected_end(experiment.experiment, now.version, service.elapsed_s)
         rates = self._pace.rates(time.monotonic(), end)
@@ -211,6 +216,14 @@ class Display:
 
 def _has_finished(service: AggregatorService) -> bool:
     return service.coordinator is not None and service.coordinator.phase == "done"
+
+
+def _earlier_result_rows(folder: Path) -> list[tuple[str, str]]:
+    """Names the result if it is not the last version, whose figure would be taken for its own."""
+    with suppress(UserError), open_ledger(folder) as ledger:  # the summary reports such an error
+        if result := earlier_result(ledger):
+            return [("result", f"version {result[0]}")]
+    return []
 
 
 def progress_rows(table: ExperimentTable, version: int, elapsed_s: float) -> list[tuple[str, str]]:
