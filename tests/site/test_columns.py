@@ -104,6 +104,7 @@ def test_a_few_implausible_rows_are_left_out_and_named():
         (", subtract = 32, divide_by = 1.8", "", "60 values are not within 30 to 45"),
         (', missing = ["NA"]', "", "the table has 'NA'"),
         ('"Temp"', '"Fieber"', "no column 'Fieber'"),
+        ('"Temp"', '"Fieber"', "Correct it there, or use no mapping."),
         ('1 = "m"', 'm = "1"', "Write the site's code first"),
         ("subtract = 32", "absent = true", "the study needs this column"),
         ("subtract = 32", "subtract = 32, missing = [95]", "needs a value in 95%"),

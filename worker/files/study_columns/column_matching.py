@@ -264,8 +264,11 @@ def _column_fit(
         )
     name = rule.column.name
     if not has_column(table, name):
+        advice = 'Write its name into the mapping, as name = "…".'
+        if name != column.name:
+            advice = "The mapping has this name. Correct it there, or use no mapping."
         raise UserError(
-            f'the table has no column {name!r}. Write its name into the mapping, as name = "…". '
+            f"the table has no column {name!r}. {advice} "
             f"The table has {format_names(table.sheet.names, 20)}."
         )
     if column.role == "group":
