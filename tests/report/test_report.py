@@ -7,6 +7,7 @@ import subprocess
 import sys
 import xml.etree.ElementTree as ElementTree
 from dataclasses import replace
+from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
@@ -551,3 +552,24 @@ def test_a_curve_marks_the_version_that_has_diverged(tmp_path: Path) -> None:
     (axes,) = progress([replace(read_runs([folder])[0], diverged_at=2)], "time").axes
     (cross,) = [line for line in axes.lines if line.get_marker() == "X"]
     assert cross.get_xdata()[0] == 20.0 < axes.get_xlim()[1]
+
+
+@pytest.mark.parametrize("first", [19.0, 50_000.0, 1e12])
+def test_the_labels_of_a_logarithmic_axis_do_not_overlap(tmp_path: Path, first: float) -> None:
+    metrics = {v: {"accuracy": 0.5, "loss": loss} for v, loss in enumerate((first, 1.0, 0.1))}
+    with mpl.rc_context(RC):
+        figure = progress(read_runs([write_run(tmp_path, metrics=metrics)]), "time")
+        figure.draw_without_rendering()
+    (axes,) = (one for one in figure.axes if one.get_yscale() == "log")
+    low, high = axes.get_ylim()
+    labels = [one for one in axes.get_yticklabels() if low <= one.get_position()[1] <= high]
+    boxes = [one.get_window_extent() for one in labels]
+    assert len(boxes) > 2
+    assert all(lower.y1 <= upper.y0 for lower, upper in pairwise(boxes))
+
+
+def test_sites_are_not_in_flight(tmp_path: Path) -> None:
+    at_sites = {"task": {"clients": 0}, "participation": {"residents": ["north", "south"]}}
+    (strategy,) = tables.facts(read_runs([write_run(tmp_path, **at_sites)]))["strategy"]
+    assert "2 sites" in strategy
+    assert "in flight" not in strategy

@@ -79,6 +79,23 @@ def test_a_phone_scrolls_figures_but_not_the_page(browser: Browser, page: Path) 
     browser.command("Emulation.clearDeviceMetricsOverride")
 
 
+#: For each setting: on how many lines its name is.
+LINES_OF_NAMES = """
+document.querySelector('#settings td').textContent = 'a long value '.repeat(200);
+return [...document.querySelectorAll('#settings tbody th')].map(name => {
+  name.textContent = 'participation.assignment_deadline_s';
+  const range = document.createRange();
+  range.selectNodeContents(name);
+  return range.getClientRects().length;
+});
+"""
+
+
+def test_a_long_value_does_not_break_the_name_of_a_setting(browser: Browser, page: Path) -> None:
+    browser.open(page)
+    assert set(browser.evaluate(LINES_OF_NAMES)) == {1}
+
+
 def test_figures_follow_the_page_into_the_dark(browser: Browser, page: Path) -> None:
     browser.open(page)
     seen = {}

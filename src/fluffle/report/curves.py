@@ -350,7 +350,9 @@ def _scale(axes: Axes, name: str, values: Floats) -> None:
     if name in ("loss", f"{VALIDATION}loss"):
         if values.min() > 0 and values.max() > 5 * values.min():
             axes.set_yscale("log")
-            axes.yaxis.set_major_locator(LogLocator(subs=(1, 2, 5)))
+            # A panel has room for about eight labels.
+            steps = (1, 2, 5) if values.max() < 200 * values.min() else (1,)
+            axes.yaxis.set_major_locator(LogLocator(subs=steps, numticks=7))
             axes.yaxis.set_minor_locator(NullLocator())
     elif name in ACCURACIES and 0 <= values.min() <= values.max() <= 1:
         low, high = axes.get_ylim()

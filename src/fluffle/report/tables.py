@@ -330,7 +330,10 @@ def _strategy(series: Series) -> str:
         else f"{experiment.concurrency:,} in flight"
     )
     if experiment.residents:
-        who = f"{who}, {len(experiment.residents):,} sites"
+        sites = f"{len(experiment.residents):,} sites"
+        # Sites get no turns, so they are never in flight.
+        has_turns = experiment.task.clients or experiment.participation.mode == "cohort"
+        who = f"{who}, {sites}" if has_turns else sites
     mu = experiment.training.proximal_mu
     name = experiment.aggregation.strategy + (f" with FedProx, mu = {mu:g}" if mu else "")
     return ", ".join(filter(None, (name, _quorum(series), who)))
