@@ -33,8 +33,9 @@ def check(task: ArrayTask, experiment: Experiment) -> None:
     """Check that the task can run as the experiment says."""
     if experiment.evaluation.by_client:
         raise UserError(
-            "evaluation.by_client: an ArrayTask cannot measure each client separately. Remove "
-            "this key."
+            "evaluation.by_client: an ArrayTask cannot measure each client during the run. Remove "
+            "this key. If the task has test_owners() and its evaluate() takes test_indices, a run "
+            "with the partition natural measures each client at its end."
         )
     if experiment.evaluation.examples is not None:
         raise UserError(
