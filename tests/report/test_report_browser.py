@@ -81,7 +81,7 @@ def test_a_phone_scrolls_figures_but_not_the_page(browser: Browser, page: Path) 
 
 #: For each setting: on how many lines its name is.
 LINES_OF_NAMES = """
-document.querySelector('#settings td').textContent = 'a long value '.repeat(200);
+document.querySelector('#settings tbody td').textContent = 'a long value '.repeat(200);
 return [...document.querySelectorAll('#settings tbody th')].map(name => {
   name.textContent = 'participation.assignment_deadline_s';
   const range = document.createRange();
