@@ -11,14 +11,12 @@ rows, because a run that has one cannot be endless.
 import sqlite3
 from collections import Counter
 
-from fluffle.aggregator.ledger.reader import LedgerReader, Pruned
+from fluffle.aggregator.ledger.reader import PRUNED, LedgerReader, Pruned
 from fluffle.aggregator.ledger.rollback_versions import log_spaced_versions
 from fluffle.aggregator.ledger.schema import has_table
 
 #: The ledger has all rows of at least so many versions, and so many rejections and failures.
 KEPT = 1000
-#: The outcome under which the table ``traffic`` has the bytes of the deleted updates.
-PRUNED = "pruned"
 
 _ADD_TRAFFIC = (
     "INSERT INTO traffic {} ON CONFLICT DO UPDATE SET messages = messages + excluded.messages,"

@@ -85,6 +85,10 @@ class UnknownExperiment(UserError):
         )
 
 
+#: The outcome under which the table ``traffic`` has the bytes of the updates in deleted versions.
+PRUNED = "pruned"
+
+
 class Pruned(BaseModel):
     """What remains of the versions that ``pruning`` has deleted."""
 

@@ -279,6 +279,7 @@ def test_pruning_bounds_the_ledger_and_changes_no_result(
     one, other = pruned.ledger(), whole.ledger()
     assert verify(one) == []
     totals = ("versions", "updates_counted", "updates_rejected", "bytes_up", "weights_sha256")
+    assert summarise(one)["traffic"] == summarise(other)["traffic"]
     assert [summarise(one)[key] for key in totals] == [summarise(other)[key] for key in totals]
     for read in (
         lambda ledger: [

@@ -9,7 +9,7 @@ from collections import Counter
 from dataclasses import astuple, dataclass
 from operator import add
 
-from fluffle.aggregator.ledger.reader import LedgerReader
+from fluffle.aggregator.ledger.reader import PRUNED, LedgerReader
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,7 +59,8 @@ def traffic(ledger: LedgerReader) -> dict[str, Traffic]:
         " GROUP BY 1 ORDER BY 2 DESC"
     )
     found: dict[str, Traffic] = {}
-    for outcome, *numbers in recorded + others:
+    for stored, *numbers in recorded + others:
+        outcome = "counted" if stored == PRUNED else stored
         found[outcome] = found.get(outcome, Traffic()) + Traffic(*map(int, numbers))
     return found
 
