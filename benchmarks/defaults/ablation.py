@@ -55,8 +55,8 @@ RULES = {
     ),
     "only while the loss falls": (
         (round_step, "_falls", lambda _: True),
-        "game: worst error over FedAvg's",
-        partial(error, "game"),
+        "game 9024: error over FedAvg's",
+        partial(other_trainings.ratio, other_trainings.Game, 9024),
     ),
     "not after the loss has swung": (
         (round_step, "_has_swung", lambda _: False),
@@ -70,8 +70,8 @@ RULES = {
     ),
     "less in the first rounds if the path bends": (
         (round_step, "FOLLOW_UP", 1e9),
-        "short run 5000, `quorum = 3`: loss over FedAvg's",
-        partial(short, 5000, "quorum = 3"),
+        "short run 5028, `quorum = 3`: loss over FedAvg's",
+        partial(short, 5028, "quorum = 3"),
     ),
     "less in the first rounds if the loss changes steeply": (
         (round_step, "_flatness", lambda *_: 1.0),
