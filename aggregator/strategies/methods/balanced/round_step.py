@@ -43,8 +43,8 @@ from fluffle.aggregator.strategies.base import State, model_of
 from fluffle.schemas import ClientUpdate, Tensors
 from fluffle.schemas.tensors import RECEIVED, Array, is_float
 
-#: After n good rounds in a row, beta is m / (m + ``SLOWNESS``), up to ``MOST_MOMENTUM``. m is n - 1,
-#: or n^2 in the first rounds of a run that has had no other.
+#: After n good rounds in a row, beta is m / (m + ``SLOWNESS``), up to ``MOST_MOMENTUM``.
+#: m is n - 1. In the first rounds of a run, it is n^2 as long as all rounds have been good.
 SLOWNESS = 4
 MOST_MOMENTUM = 0.9
 #: The losses of so many rounds are compared. So a run forgets the losses of data that have changed.
