@@ -258,9 +258,11 @@ class Round:
         return min(beta, FOLLOW_UP * max(0.0, cosine), flatness)
 
 
-def _cosine(one: Sum, other: Sum) -> float:
-    lengths = math.sqrt(dot(one, one) * dot(other, other))
-    return dot(one, other) / lengths if lengths else 0.0
+def _cosine(step: Sum, way: Sum) -> float:
+    """Compares only the weights that the step changes, because top-k takes them in turns."""
+    way = way * (step != 0)
+    lengths = math.sqrt(dot(step, step) * dot(way, way))
+    return dot(step, way) / lengths if lengths else 0.0
 
 
 def _flatness(last_loss: float, loss: float) -> float:
