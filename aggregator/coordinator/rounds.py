@@ -9,8 +9,9 @@
 A quorum or a trigger that the experiment sets replaces the first two rules.
 
 Nobody waits for the absent. ``liveness`` knows how long a site or a reported training is present.
-Any other turn is awaited only for ``PATIENCE`` times as long as its client needed last time, or,
-if it is queued, as the turns before it can run without a report.
+Any other turn is awaited only for ``PATIENCE`` times as long as its client needed last time. A
+queued turn gets at least ``PATIENCE`` times ``FIRST_REPORT_S``, because the turns before it can
+train for ``FIRST_REPORT_S`` without a sign.
 
 If you change a rule, extend the oracle in ``tests/aggregator/coordinator/test_rounds.py``.
 """
