@@ -111,6 +111,7 @@ nav:
       - Every key: reference/experiment.md
       - Every command: reference/commands.md
       - Every public name: reference/python.md
+      - Formulas and methods of strategies: reference/strategies.md
       - The run folder: reference/run-folder.md
       - Waits and failures: reference/failures.md
       - The broker: reference/broker.md
