@@ -17,6 +17,11 @@ MAX_STEPS = 2.0
 MAX_STEPS_WITH_DEVICES = 2.5
 #: Staler updates are not added up, so that a million clients need no million terms.
 _MAX_STALENESS = 1000
+#: Their papers use synchronous rounds, so people who name one of them often expect these.
+_OF_ROUNDS = (
+    *("fedavg", "fedavgm", "fedadagrad", "fedadam", "fedyogi"),
+    *("fednova", "feddyn", "fedexp", "scaffold"),
+)
 
 
 def instability(experiment: Experiment, at_once: int) -> str | None:
@@ -41,13 +46,32 @@ def instability(experiment: Experiment, at_once: int) -> str | None:
     )
 
 
+def lack_of_rounds(experiment: Experiment) -> str | None:
+    """Returns what to set if only the default quorum makes a strategy of rounds asynchronous."""
+    table = experiment.aggregation
+    is_default = table.has_quorum and table.quorum is None
+    is_partial = (
+        experiment.participation.mode != "cohort" and experiment.quorum < experiment.in_flight
+    )
+    if not (table.strategy in _OF_ROUNDS and is_default and is_partial):
+        return None
+    return (
+        f"{table.strategy} runs asynchronously: {experiment.in_flight} clients train, and each "
+        f"version has {experiment.quorum} updates. For the rounds of its paper, set "
+        'participation.mode = "cohort". Otherwise, choose aggregation.quorum.'
+    )
+
+
 def warn_if_unstable(experiment: Experiment, at_once: int) -> None:
-    """Log a line if the training can diverge with this many clients at the same time.
+    """Log a line if the training can diverge with this many clients at the same time, and one if it
+    lacks the rounds that its strategy suggests.
 
     Papers use such settings, too. A run that does diverge gets a warning with this cause.
     """
     if (warning := instability(experiment, at_once)) is not None:
         _log.info("%s", warning)
+    if (hint := lack_of_rounds(experiment)) is not None:
+        _log.info("%s", hint)
 
 
 def _limit(experiment: Experiment) -> float:

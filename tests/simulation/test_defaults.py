@@ -119,6 +119,26 @@ def test_few_slots_need_no_warning(tmp_path, said):
     assert not [message for message in said if message.startswith("With ")]
 
 
+@pytest.mark.parametrize(
+    ("keys", "is_told"),
+    [
+        ({"strategy": "fedavg"}, True),
+        ({"strategy": "fedadam"}, True),
+        ({"strategy": "fedavg", "mode": "cohort"}, False),
+        ({"strategy": "fedavg", "quorum": 3}, False),
+        ({"strategy": "fedavg", "concurrency": 3}, False),
+        ({"strategy": "fedbuff"}, False),
+        ({}, False),
+    ],
+)
+def test_a_strategy_of_rounds_says_if_it_has_none(tmp_path, said, keys, is_told):
+    simulate(tmp_path, clients=4, versions=1, **keys)
+    lines = [line for line in said if 'set participation.mode = "cohort"' in line]
+    assert ["4 clients train, and each version has 3 updates" in one for one in lines] == (
+        [True] if is_told else []
+    )
+
+
 def test_only_one_shipped_experiment_can_get_the_warning():
     files = [*ROOT.glob("experiments/*.toml"), *ROOT.glob("src/fluffle/start/*/experiment.toml")]
     assert len(files) > 10
