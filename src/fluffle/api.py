@@ -84,7 +84,8 @@ def run(
             dict of the file's tables, or an ``Experiment``. Without it, every key that is not in
             ``overrides`` has its default.
         out: The run folder. If it contains an unfinished run of this experiment, that run is
-            resumed. A finished run is returned as it is. Default: ``runs/NAME-DATE-TIME``.
+            resumed. A finished run is returned as it is, unless you raise ``versions``. Default:
+            ``runs/NAME-DATE-TIME``.
         clock: "real" or "virtual". Under the virtual clock, the clients still train, but Fluffle
             computes how long slow devices and networks would take instead of waiting for them.
         broker: What carries the messages: "embedded" for queues in this process, "local" for a
