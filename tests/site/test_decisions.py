@@ -1,6 +1,7 @@
 """What a further decision keeps of the earlier ones, and what it ends."""
 
 import json
+import re
 from contextlib import closing
 from itertools import product
 from pathlib import Path
@@ -85,6 +86,7 @@ def test_approving_again_reads_a_changed_mapping_only_from_its_own_file():
     assert f"give --like {study[:12]}" in refusal(*command)
     says(*command, "--like", study)
     assert choices()["mapping"] == second
+    assert re.findall(r"with mapping (\d)", says("site", "report", "site")) == ["1", "2", "2"]
 
 
 @pytest.mark.parametrize(

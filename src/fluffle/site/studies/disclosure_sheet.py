@@ -149,6 +149,7 @@ def _decisions(
     by_time: defaultdict[float, dict[str, Decision]] = defaultdict(dict)
     for one in (*stored, *own.decisions):
         by_time[one.decided_at][one.study[:SHORT]] = one
+    mappings = []
     for at, copies in sorted(by_time.items()):
         decision = next(iter(copies.values()))
         which = f", {_named([*copies])}" if has_versions else ""
@@ -156,12 +157,17 @@ def _decisions(
         pending = "" if decision in own.decisions else " (not yet in the audit log)"
         yield f"{minute_of(at)}{which}: {decision.state} by {decision.by}{reason}{pending}"
         if decision.state == "approved":
-            yield from _approval(decision, usage)
+            mapped = ""
+            if decision.mapping:
+                if decision.mapping not in mappings:
+                    mappings.append(decision.mapping)
+                number = mappings.index(decision.mapping) + 1
+                mapped = f", with mapping {number}, which the audit log has"
+            yield f"  data: {decision.data}{mapped}"
+            yield from _terms(decision, usage)
 
 
-def _approval(decision: Decision, usage: Usage) -> Iterator[str]:
-    mapped = ", with a mapping that the audit log has" if decision.mapping else ""
-    yield f"  data: {decision.data}{mapped}"
+def _terms(decision: Decision, usage: Usage) -> Iterator[str]:
     yield f"  sandbox: {'required' if decision.sandbox else 'not required'}"
     if decision.validates:
         yield "  validation: a model that the site has not trained is measured on all its patients"
