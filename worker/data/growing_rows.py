@@ -7,11 +7,11 @@ old side. A row is its inputs and its target, and equal rows are told apart by t
 
 import hashlib
 import time
-from collections import Counter
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field
+from operator import add
 from pathlib import Path
 
 import numpy as np
@@ -63,7 +63,7 @@ class GrowingRows:
         y = y.astype(np.float64) if y.dtype.kind in "biuf" else y
         # A part of a split has only high lots or only low ones, so it needs new lots.
         salt = f"{split.seed} {split.used_seeds}"
-        rows = distinct_hashes((_row(x, at) + _row(y, at) for at in range(len(y))), salt)
+        rows = distinct_hashes(map(add, _rows(x), _rows(y), strict=True), salt)
         about = f"{salt} {split.test} {split.fold} {split.folds} {split.stratify} {x.shape[1:]}"
         name = hashlib.sha256(about.encode()).hexdigest()[:16]
         names = f"sides/{name}-training", f"sides/{name}-test"
@@ -73,7 +73,7 @@ class GrowingRows:
             return _as_before(by_lot, rows, *(self.sides[one] for one in names))
         if self.seen is not None and len(self.seen[1]):
             key, *sides = self.seen
-            marks = _hashes((_row(x, at) for at in range(len(y))), key)
+            marks = _hashes(_rows(x), key)
             chosen = _as_before(chosen, marks, *sides)
         # dataset() and test() may each read the file, and a row may come between them.
         before = [self.new_sides.get(one, rows[:0]) for one in names]
@@ -117,12 +117,12 @@ def may_grow(file: Path) -> bool:
 
 def distinct_hashes(rows: Iterable[bytes], salt: str = "") -> Hashes:
     """Returns a hash of each row together with the number of equal rows before it."""
-    counts: Counter[int] = Counter()
+    counts: dict[int, int] = {}
 
     def numbered() -> Iterator[bytes]:
         for first in _hashes(rows, "").tolist():
-            counts[first] += 1
-            yield f"{salt} {first} {counts[first]}".encode()
+            counts[first] = count = counts.get(first, 0) + 1
+            yield f"{salt} {first} {count}".encode()
 
     return _hashes(numbered(), "")
 
@@ -132,10 +132,11 @@ def _hashes(rows: Iterable[bytes], key: str) -> Hashes:
     return np.frombuffer(b"".join(digests), np.uint64)
 
 
-def _row(array: Array, at: int) -> bytes:
-    row = array[at : at + 1]
+def _rows(array: Array) -> Iterator[bytes]:
+    if array.dtype.kind not in "OSTU":
+        return map(np.ndarray.tobytes, array[:, None])
     # The width of an array of words is that of its longest one.
-    return bytes(bytes_of(row.astype(object) if row.dtype.kind in "SU" else row))
+    return (bytes(bytes_of(row.astype(object))) for row in array[:, None])
 
 
 def _as_before(chosen: Mask, rows: Hashes, training: Hashes, test: Hashes) -> Mask:

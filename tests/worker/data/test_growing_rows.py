@@ -72,3 +72,18 @@ def test_an_old_table_needs_no_last_line_break_unless_it_has_changed(tmp_path: P
         assert len(fl.read_csv(file, target="y").y) == 2
     with growing(GrowingRows(have_changed=True)):
         assert "1 line without its line break" in fl.read_csv(file, target="y").understood
+
+
+STORED_KINDS = {
+    "numbers": (np.arange(24, dtype=np.float32).reshape(4, 3, 2)[:, ::2] % 12, np.arange(4) % 2),
+    "words": (np.array([["a", "bc"], ["é", ""], ["a", "bc"], ["d", "e"]]), np.arange(4) % 2),
+}
+
+
+@pytest.mark.parametrize(
+    ("kind", "stored"), [("numbers", 12815335143945166196), ("words", 2891730607064072735)]
+)
+def test_rows_keep_the_hashes_that_sites_have_stored(kind: str, stored: int) -> None:
+    with growing(memory := GrowingRows()):
+        fl.ClientData(*STORED_KINDS[kind]).split(0.25)
+    assert int(np.concatenate([*memory.new_sides.values()]).sum()) == stored

@@ -66,12 +66,15 @@ def _hashes(values: Iterable[Any], key: bytes) -> Marks:
 
 
 def _bytes(value: Any) -> bytes:
+    # The rows of arrays come first, because a table may have millions.
+    if type(value) is np.ndarray and value.dtype.kind in "biuf":
+        return value.tobytes()
+    if isinstance(value, (tuple, list)):
+        return b"\0".join(map(_bytes, value))
     if isinstance(value, str | bytes | int | float):
         return str(value).encode(errors="replace")
     if isinstance(value, Mapping):
         return _bytes([*value.values()])
-    if isinstance(value, tuple | list):
-        return b"\0".join(map(_bytes, value))
     if hasattr(value, "to_dict"):  # a graph
         return _bytes(value.to_dict())
     array = np.asarray(value.detach().cpu().float() if hasattr(value, "detach") else value)
