@@ -82,7 +82,7 @@ PROGRAMS = {
     ),
     "pfl": Program("pfl-research", "pfl_research.py", (16, 6), "", "pfl==0.6.0", TORCHRUN),
     "blazefl": Program("BlazeFL", "blaze.py", (16, 6), "", BLAZEFL, ("-Xgil=0",)),
-    "flower": Program("Flower", "flower_simulation.py", (3, 3), "", "flwr[simulation]==1.42.0"),
+    "flower": Program("Flower", "flower_simulation.py", (3, 3), "", "flwr[simulation]==1.47.0"),
 }
 #: The updates per second and the peak MB of each run, by workload and program.
 Found = dict[tuple[str, str], list[tuple[float, float]]]
