@@ -21,7 +21,7 @@ PORT = 8002
 FLOWER = ("flwr==1.47.0",)
 NVFLARE = ("nvflare==2.9.0",)
 #: NVFlare's quantisation imports these, also for NumPy's arrays.
-QUANTISING = (*NVFLARE, "torch==2.13.0", "bitsandbytes==0.51.0", "safetensors")
+QUANTISING = (*NVFLARE, "torch==2.14.1", "bitsandbytes==0.51.0", "safetensors")
 KITS = "kits/links/prod_00"
 ADMINS_KIT = f'"$HOME/{KITS}/admin@example.org"'
 
