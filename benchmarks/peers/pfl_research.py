@@ -47,3 +47,4 @@ FederatedAveraging().run(
 )
 if distributed.global_rank == 0:
     clock.report(net)
+torch.distributed.destroy_process_group()  # or else a thread of Gloo can abort the exit
