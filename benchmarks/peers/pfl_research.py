@@ -4,6 +4,9 @@ as pfl-research's documentation recommends.
 
 from __future__ import annotations
 
+import os
+import sys
+
 import numpy as np
 import torch
 from pfl.aggregate.simulate import SimulatedBackend
@@ -47,4 +50,6 @@ FederatedAveraging().run(
 )
 if distributed.global_rank == 0:
     clock.report(net)
-torch.distributed.destroy_process_group()  # or else a thread of Gloo can abort the exit
+sys.stdout.flush()
+torch.distributed.barrier()
+os._exit(0)  # during a usual exit, one of PyTorch's threads can abort the process
